@@ -1,9 +1,9 @@
-"""Request/reply and publish/subscribe with queen's services and topics.
+"""Calls, topics, queues, jobs, keys and timers for the queen message broker.
 
 Payloads are JSON values, which may contain dataclasses, enums, UUIDs, dates, times, decimals,
 Pydantic models, and NumPy numbers and arrays; requests and replies may also be bytes. Other values
 raise TypeError or ValueError. Durations are in seconds, and failed calls raise QueenError.
-See docs/guides/request-reply.md.
+See docs/guides/request-reply.md and docs/guides/durable-queues.md.
 """
 
 import asyncio
@@ -29,17 +29,22 @@ from ._protocol import (
     QueenError,
     clamp,
 )
-from ._service import RequestContext, Service, is_in_handler_of
+from ._queues import DurableQueues, EphemeralQueues, KeyValueStore
+from ._service import RequestContext, Service
 from ._signals import stop_signals
 from ._streams import StreamRequest
 from ._sync import Listener, SyncClient, SyncMemberWatch, SyncService, SyncSubscription
 from ._tokens import token_from_environment
+from ._transaction import EphemeralJob, Job, Transaction
 from ._transport import select_proxy
+from ._workers import Worker
 
 __all__ = [
     "ApplicationError",
     "Client",
+    "EphemeralJob",
     "GapError",
+    "Job",
     "Listener",
     "Member",
     "MemberEvent",
@@ -54,6 +59,8 @@ __all__ = [
     "SyncMemberWatch",
     "SyncService",
     "SyncSubscription",
+    "Transaction",
+    "Worker",
 ]
 
 
@@ -62,7 +69,7 @@ class Reply(NamedTuple):
     headers: dict[str, str]
 
 
-class Client:
+class Client(DurableQueues):
     """A client of one broker or cluster.
 
     It connects on demand, separately in each event loop and each forked process, so it can be
@@ -114,6 +121,8 @@ class Client:
             on_disconnected=on_disconnected,
         )
         self._connections = {}  # By event loop.
+        self.kv = KeyValueStore(self._connection)
+        self.ephemeral = EphemeralQueues(self._connection)
         self.set_token(None if callable(token) else token)
 
     def set_token(self, token: str) -> None:
@@ -331,7 +340,7 @@ class Client:
             raise connection.run_error
 
     async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
-        """Closes the services and subscriptions, finishes the publishes, and fails other calls with "closed".
+        """Closes services, workers and subscriptions, finishes publishes and writes, and fails calls with "closed".
 
         Affects only the running event loop. Inside a handler, this returns without waiting.
         """
@@ -341,7 +350,7 @@ class Client:
             consumer._stop(deadline)
         if not connection.closing:
             connection.closing = asyncio.create_task(connection.close(deadline))
-        if not is_in_handler_of(connection.consumers):
+        if not any(consumer._is_in_handler() for consumer in connection.consumers):
             await asyncio.shield(connection.closing)
 
     async def __aenter__(self) -> "Client":

@@ -11,10 +11,12 @@ from time import monotonic
 from weakref import WeakSet
 
 from ._calls import Caller, Publish, current_request
+from ._http import Http
 from ._protocol import QueenError, fail, is_user_limit, log
 from ._session import Session
 from ._timers import Backoff, wait_while
 from ._tokens import TokenSource
+from ._transport import release_descriptor
 
 # The limit for opening a session starts short, so that the next broker is tried soon.
 CONNECT_TIMEOUT_MIN_S = 3
@@ -32,6 +34,8 @@ def release_inherited_connections():
         connection.closed_error = QueenError("closed", "use a new event loop after a fork")
         for session in connection.sessions:
             session.release_socket()
+        for socket in connection.http.pool.sockets if connection.http.pool else ():
+            release_descriptor(socket)
 
 
 if hasattr(os, "register_at_fork"):
@@ -56,6 +60,7 @@ class Connection:
         self.run_error = None
         self.tokens = settings.get_token and TokenSource(settings.get_token, set_token)
 
+        self.http = Http(self)
         self.caller = Caller(self)
         self.outbox = OrderedDict()  # An ordered set of the calls that wait for a session.
         # An ordered set. An Event removes its waiters in linear time only if they leave in order.
@@ -106,7 +111,7 @@ class Connection:
     async def run(self):
         """Opens sessions. `close` cancels this task, and so does the end of `asyncio.run`."""
         backoff = Backoff()
-        renewing = self.tokens and self.loop.create_task(self.tokens.keep_fresh(self.has_open_session))
+        renewing = self.tokens and self.loop.create_task(self.tokens.keep_fresh(self.needs_token))
         with suppress(asyncio.CancelledError):
             while not self.closed_error:
                 await self.is_session_needed.wait()
@@ -121,9 +126,11 @@ class Connection:
         self.fail_calls()
         for session in self.sessions:
             session.abort("the client is closed")
+        if self.http.pool:
+            await self.http.pool.close()
 
-    def has_open_session(self):
-        return any(session.is_open for session in self.sessions)
+    def needs_token(self):
+        return self.http.pool or any(session.is_open for session in self.sessions)
 
     async def try_each_broker(self):
         mismatch, opened = None, []
@@ -152,7 +159,11 @@ class Connection:
                 fail(call.result, error)
             self.outbox.clear()
         self.last_error = error
-        if error and error.status in (401, 403) and self.runs and not (self.tokens or self.should_close.is_set()):
+        if error and error.status in (401, 403):
+            self.on_token_rejected(error)
+
+    def on_token_rejected(self, error):
+        if self.runs and not (self.tokens or self.should_close.is_set()):
             remedy = "restart with a valid token, or use QUEEN_TOKEN_FILE to renew it"
             self.run_error = QueenError(error.code, f"{error.message}; {remedy}", error.status)
             self.should_close.set()
@@ -255,6 +266,7 @@ class Connection:
             await asyncio.wait([consumer._stop(deadline) for consumer in self.consumers])
         if publishes := [call.result for call in self.caller.calls if isinstance(call, Publish)]:
             await asyncio.wait(publishes, timeout=deadline - monotonic())
+        await wait_while(lambda: self.http.writes, deadline)
         self.fail_calls()
         for session in self.sessions:
             session.close()

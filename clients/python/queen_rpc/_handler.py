@@ -1,6 +1,7 @@
 """Calls a handler with the arguments that its signature asks for."""
 
 import inspect
+import json
 import sys
 from contextlib import suppress
 from functools import partial
@@ -77,17 +78,20 @@ def describe_invalid(error):
     return "; ".join(f"{'.'.join(map(str, it['loc'])) or 'payload'}: {it['msg']}" for it in problems)
 
 
+def parsers_of(annotation):
+    """Returns the functions that validate JSON text and bytes, or None if the annotation has no model."""
+    if has_model(annotation):
+        adapter = sys.modules["pydantic"].TypeAdapter(annotation)
+        return adapter.validate_json, adapter.validate_python
+    if parse := getattr(annotation, "parse_obj", None):  # Pydantic 1.
+        return lambda text: parse(decode(text)), parse
+
+
 class Handler:
     def __init__(self, function):
         self.function = function
         self.takes_context = takes_context(function)
-        self.from_json, self.from_bytes = decode, bytes
-        annotation = payload_type(function)
-        if has_model(annotation):
-            adapter = sys.modules["pydantic"].TypeAdapter(annotation)
-            self.from_json, self.from_bytes = adapter.validate_json, adapter.validate_python
-        elif parse := getattr(annotation, "parse_obj", None):  # Pydantic 1.
-            self.from_json, self.from_bytes = lambda text: parse(decode(text)), parse
+        self.from_json, self.from_bytes = parsers_of(payload_type(function)) or (decode, bytes)
 
     def call(self, request):
         """For a blocking handler, this runs in its thread, because a validator may block too."""
@@ -98,6 +102,24 @@ class Handler:
         except (ValueError, RecursionError) as error:
             return ApplicationError("invalid_payload", f"invalid payload: {describe_invalid(error)}")
         return self.function(payload, request) if self.takes_context else self.function(payload)
+
+
+class JobHandler:
+    def __init__(self, function):
+        with suppress(ValueError):  # Some built-in functions have no signature.
+            signature(function, follow_wrapped=False).bind(None)  # A wrong one would dead-letter every job.
+        self.function = function
+        annotation = next(iter(get_args(payload_type(function))), None)
+        self.from_json, _ = parsers_of(annotation) or (None, None)
+
+    def call(self, job):
+        if self.from_json:
+            try:
+                # A strict model accepts a date or a UUID only from JSON text.
+                job.payload = self.from_json(json.dumps(job.payload, default=str).encode())
+            except ValueError as error:
+                raise ValueError(f"invalid payload: {describe_invalid(error)}") from None
+        return self.function(job)
 
 
 def call_in_thread(function, *arguments):

@@ -14,7 +14,7 @@ from ._hosts import check_uwsgi, confine_loop_to_greenlet
 from ._protocol import QueenError, log
 
 FORKED = QueenError("closed", "this belongs to the parent process; open it again after a fork")
-STALLED = QueenError("timeout", "the client's thread did not respond in time; a handler may be blocking it")
+STALLED = "the client's thread did not respond in time; a handler may be blocking it"
 END = object()
 # The time that the loop has to report a timeout itself, because its error says more.
 REPORT_DELAY_S = 0.1
@@ -57,7 +57,7 @@ class LoopThread:
             raise QueenError(*CLOSED.args) from None
         return True
 
-    def run(self, coroutine, timeout=None):
+    def run(self, coroutine, timeout=None, stalled_code="timeout"):
         """Returns the result. The timeout, or an interruption such as KeyboardInterrupt, cancels the coroutine."""
         is_wanted, task = True, None
 
@@ -77,7 +77,7 @@ class LoopThread:
         else:
             if self.wait(future, timeout):
                 return future.result()
-            raise QueenError(*STALLED.args)
+            raise QueenError(stalled_code, STALLED)
         finally:
             is_wanted = False
             # An interruption can arrive before the future has been returned.

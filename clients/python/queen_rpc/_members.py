@@ -1,6 +1,6 @@
 """Subscriptions, and the part of a service that stays registered as sessions come and go.
 
-A `Consumer` is the object that the application holds. It has a `SessionMember` on each session.
+A `SessionConsumer` is the object that the application holds. It has a `SessionMember` on each session.
 """
 
 import asyncio
@@ -91,21 +91,17 @@ class SessionMember:
 
 
 class Consumer:
-    """A subclass provides `_join(session)`, which returns a SessionMember, and `_finish`."""
+    """Runs until it or its client is closed. A subclass provides `_run`, `_on_stopping` and `_finish`."""
 
-    def __init__(self, connection, fields, label):
-        dumps(fields)  # Raises TypeError to the caller, instead of in the task.
+    def __init__(self, connection):
         self._connection = connection
-        self._fields = fields if label is None else {**fields, "label": Fragment(encode(label))}
         self._started = connection.loop.create_future()
-        self._member = self._closing = None
-        self._previous_member = None  # It stays on a stopping broker until another has joined.
-        self._leaving = set()  # Futures of the results of `SessionMember.leave`.
+        self._closing = None
 
     async def _start(self):
-        """Returns once the first member is registered."""
+        """Returns once `_run` has resolved `_started`."""
         self._connection.consumers[self] = None
-        self._task = self._connection.loop.create_task(self._stay_registered())
+        self._task = self._connection.loop.create_task(self._run())
         try:
             await self._started
         except BaseException:
@@ -113,7 +109,34 @@ class Consumer:
             raise
         return self
 
-    async def _stay_registered(self):
+    def _is_in_handler(self):
+        return False
+
+    def _stop(self, deadline):
+        """Returns the task that closes this consumer. The earliest deadline applies."""
+        if self._closing:
+            self._close_deadline = min(self._close_deadline, deadline)
+            return self._closing
+        self._close_deadline = deadline
+        self._on_stopping()
+        fail(self._started, CLOSED)
+        self._closing = self._connection.loop.create_task(self._finish())
+        self._closing.add_done_callback(lambda _: self._connection.consumers.pop(self))
+        return self._closing
+
+
+class SessionConsumer(Consumer):
+    """A subclass provides `_join(session)`, which returns a SessionMember, and `_finish`."""
+
+    def __init__(self, connection, fields, label):
+        dumps(fields)  # Raises TypeError to the caller, instead of in the task.
+        super().__init__(connection)
+        self._fields = fields if label is None else {**fields, "label": Fragment(encode(label))}
+        self._member = None
+        self._previous_member = None  # It stays on a stopping broker until another has joined.
+        self._leaving = set()  # Futures of the results of `SessionMember.leave`.
+
+    async def _run(self):
         backoff = Backoff()
         while not self._connection.closed_error:
             await backoff.wait()
@@ -142,19 +165,10 @@ class Consumer:
         if not self._started.done():
             self._started.set_result(None)
 
-    def _stop(self, deadline):
-        """Returns the task that closes this consumer. The earliest deadline applies."""
-        if self._closing:
-            self._close_deadline = min(self._close_deadline, deadline)
-            return self._closing
-        self._close_deadline = deadline
+    def _on_stopping(self):
         self._task.cancel()
         for member in filter(None, [self._previous_member, self._member]):
             member.leave()
-        fail(self._started, CLOSED)
-        self._closing = self._connection.loop.create_task(self._finish())
-        self._closing.add_done_callback(lambda _: self._connection.consumers.pop(self))
-        return self._closing
 
 
 class Subscriber(SessionMember):
@@ -181,7 +195,7 @@ class Subscriber(SessionMember):
         self.leave()
 
 
-class Subscription(Consumer):
+class Subscription(SessionConsumer):
     """An asynchronous iterator over published payloads, which ends once it is closed and drained.
 
     Where messages may be missing, iteration calls `on_gap`, or raises GapError if there is none.

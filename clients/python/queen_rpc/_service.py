@@ -14,7 +14,7 @@ from uuid import uuid4
 
 from ._calls import current_request
 from ._handler import Handler, call_in_thread
-from ._members import CLOSE_TIMEOUT_S, Consumer, SessionMember
+from ._members import CLOSE_TIMEOUT_S, SessionConsumer, SessionMember
 from ._protocol import (
     CALL,
     CANCEL,
@@ -38,11 +38,6 @@ SLOTS_MAX = 65_536
 # An *outcome* is the type, name and body of a frame.
 NO_RESULT = FAILURE, b"", EMPTY_BODY
 END_OF_STREAM = END, b"", EMPTY_BODY
-
-
-def is_in_handler_of(services):
-    request = current_request.get()
-    return any(request in service._running for service in services if isinstance(service, Service))
 
 
 def describe(error):
@@ -141,7 +136,7 @@ class Worker(SessionMember):
             super().release()
 
 
-class Service(Consumer):
+class Service(SessionConsumer):
     """A running responder."""
 
     def __init__(self, connection, name, handler, concurrency, *, broadcast, label, blocking, abandon_after):
@@ -170,10 +165,13 @@ class Service(Consumer):
         Inside one of its handlers, this returns without waiting for them.
         """
         task = self._stop(monotonic() + clamp(timeout))
-        if is_in_handler_of([self]):
+        if self._is_in_handler():
             await self._wait_while(lambda: self._leaving)
         else:
             await asyncio.shield(task)
+
+    def _is_in_handler(self):
+        return current_request.get() in self._running
 
     def _join(self, session):
         return Worker(self, session)

@@ -4,7 +4,6 @@ A session is *retired* once it takes no new work, because its broker is stopping
 has failed. It closes when its calls and members have ended.
 """
 
-import os
 from itertools import chain, repeat
 from time import time
 
@@ -12,7 +11,7 @@ from orjson import dumps
 from picows import WSCloseCode, WSListener, WSMsgType, ws_connect
 
 from ._protocol import HEADER, LIBRARY, VERSION, QueenError, decode, error_of, fail, log
-from ._transport import open_socket
+from ._transport import open_socket, release_descriptor
 
 # Pings are also sent while input arrives, because those of the broker are behind that input.
 PING_INTERVAL_S = 2
@@ -303,11 +302,8 @@ class Session(WSListener):
         self.abort("connection closed")
 
     def release_socket(self):
-        """Replaces the socket in a forked process, whose event loop shares the parent's state."""
         if self.transport and not (self.is_closed or self.is_failing()):
-            socket = self.transport.underlying_transport.get_extra_info("socket")
-            with open(os.devnull) as null:
-                os.dup2(null.fileno(), socket.fileno(), inheritable=False)
+            release_descriptor(self.transport.underlying_transport.get_extra_info("socket"))
         self.is_open = False
         self.is_closed = True
 

@@ -6,6 +6,8 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
+from functools import partial, wraps
+from importlib import import_module
 from inspect import isasyncgenfunction, iscoroutinefunction
 from typing import Any
 
@@ -15,6 +17,7 @@ from ._calls import TIMEOUT_S, effective_timeout
 from ._loop_thread import END, FORKED, LoopThread, next_item
 from ._members import CLOSE_TIMEOUT_S
 from ._protocol import GapError, QueenError, log
+from ._queues import DurableQueues
 from ._signals import stop_signals
 from ._streams import STREAM_TIMEOUT_S
 from ._timers import BACKOFF_MAX_S
@@ -39,12 +42,24 @@ def countdown(timeout):
     return lambda: None if timeout is None else timeout - (time.monotonic() - started)
 
 
+def blocking(method) -> Callable[..., Any]:
+    """Returns the blocking form of a method that sends an HTTP request."""
+
+    @wraps(method)
+    def call(self, *arguments, **options):
+        import_module("._pool", __package__)  # The first import would stall the client's thread.
+        timeout = options.get("timeout", method.__kwdefaults__["timeout"]) + options.get("wait", 0)
+        return self._loop.run(method(self._client, *arguments, **options), timeout, stalled_code="outcome_unknown")
+
+    return call
+
+
 class SyncClient:
     """A Client whose methods block. It has the same arguments, results and errors.
 
     Any number of threads may share it, and it may be created and used before a fork. A forked
-    process connects separately, and its listeners resume with a gap. Services, subscriptions and
-    watches stay in the parent, and raise "closed" in the child.
+    process connects separately, and its listeners resume with a gap. Services, workers, subscriptions
+    and watches stay in the parent, and raise "closed" in the child.
 
     Connection callbacks and async handlers run in the client's own thread, and must not use it.
     A method with a timeout returns within 0.1 s of it, even if that thread is blocked.
@@ -55,7 +70,23 @@ class SyncClient:
         self._loop = LoopThread()
         self._listeners = set()
         self._feeds = set()  # The subscriptions and watches that the application reads.
+        self.kv = SyncRoutes(self, self._client.kv)
+        self.ephemeral = SyncRoutes(self, self._client.ephemeral)
         open_clients.add(self)
+
+    push = blocking(DurableQueues.push)
+    push_many = blocking(DurableQueues.push_many)
+    configure = blocking(DurableQueues.configure)
+    schedule = blocking(DurableQueues.schedule)
+    cancel_timer = blocking(DurableQueues.cancel_timer)
+    commit = blocking(DurableQueues.commit)
+    http = blocking(DurableQueues.http)
+
+    def work(self, queue: str, handler: Callable[..., Any], *, concurrency: int, **options: Any) -> "SyncService":
+        """See `Client.work`. A plain function runs in a thread, so it may block."""
+        options.setdefault("blocking", not iscoroutinefunction(handler))
+        worker = self._loop.run(self._client.work(queue, handler, concurrency=concurrency, **options))
+        return SyncService(self._loop, worker)
 
     def set_token(self, token: str) -> None:
         """See `Client.set_token`."""
@@ -171,15 +202,29 @@ class SyncClient:
 
 
 class SyncService:
-    """A running responder."""
+    """A running responder, or a worker of a queue."""
 
     def __init__(self, loop, service):
         self._loop = loop
         self._service = service
 
     def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
-        """See `Service.close`. Does nothing in a forked process."""
+        """See `Service.close` and `Worker.close`. Does nothing in a forked process."""
         self._loop.run_close(self._service.close(timeout), timeout)
+
+
+class SyncRoutes:
+    """The methods of `Client.kv` or `Client.ephemeral`, in blocking form."""
+
+    def __init__(self, owner, routes):
+        self._owner = owner
+        self._client = routes
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "_loop":  # A fork replaces it.
+            return self._owner._loop
+        method = getattr(type(self._client), name)
+        return partial(SyncClient.work if name == "work" else blocking(method), self)
 
 
 class Feed:

@@ -98,10 +98,10 @@ class TokenSource:
                 self.due_at = time() + self.retry_delay_s()
                 self.error = QueenError("unavailable", f"cannot get a token: {error!r}")
 
-    async def keep_fresh(self, has_session):
+    async def keep_fresh(self, is_needed):
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S if self.is_due() else min(self.due_at - time(), CHECK_INTERVAL_S))
-            if self.is_due() and has_session():
+            if self.is_due() and is_needed():
                 await self.refresh()
                 if self.error:
                     log.warning("%s", self.error)

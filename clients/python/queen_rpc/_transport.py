@@ -28,12 +28,21 @@ async def open_socket(url):
     """Returns None for an IP address, which asyncio connects to without a thread for the lookup."""
     if as_address(url.host):
         return None
-    loop = asyncio.get_running_loop()
+    return await start_connection(await resolve(url.host, url.port), happy_eyeballs_delay=ADDRESS_DELAY_S)
+
+
+async def resolve(host, port):
     try:
-        addresses = await loop.getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
+        return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except RuntimeError:  # Executors take no work once the main thread has ended, as in `atexit`.
-        addresses = socket.getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
-    return await start_connection(addresses, happy_eyeballs_delay=ADDRESS_DELAY_S)
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+
+def release_descriptor(socket):
+    """Replaces the socket in a forked process, whose event loop shares the parent's state."""
+    if socket.fileno() >= 0:
+        with open(os.devnull) as null:
+            os.dup2(null.fileno(), socket.fileno(), inheritable=False)
 
 
 def select_proxy(url):

@@ -37,7 +37,7 @@ def test_guide_shows_the_tested_files():
 
 
 def test_has_every_operation_of_client():
-    assert {name for name in vars(Client) if not name.startswith("_")} <= set(vars(SyncClient))
+    assert {name for name in dir(Client) if not name.startswith("_")} <= set(vars(SyncClient))
 
 
 def test_serve_requires_concurrency(client):

@@ -1,0 +1,155 @@
+"""Requests to the HTTP routes: failover, tokens, errors, and the rules for sending a request again."""
+
+import asyncio
+from contextlib import suppress
+from math import inf
+from time import monotonic
+from urllib.parse import quote, urlencode
+
+from ._protocol import QueenError, clamp, decode, encode
+from ._timers import backoff_s
+
+API = "/api/v1"
+TIMEOUT_S = 10.0
+# The limit for an attempt starts short, so that the next broker is tried soon.
+ATTEMPT_TIMEOUT_MIN_S = 3
+ATTEMPT_TIMEOUT_MAX_S = 64
+# With less time than this, another attempt would only turn a known outcome into an unknown one.
+RETRY_TIME_MIN_S = 0.25
+# After these, the next broker is tried.
+OUTAGE_CODES = "unavailable", "outcome_unknown", "durable_unavailable", "ephemeral_unavailable", "too_many_connections"
+RETRY_CODES = *OUTAGE_CODES, "owner_moved", "overloaded", "rate_limited", "ephemeral_forward_failed"
+
+
+def present(**fields):
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def milliseconds(seconds):
+    return None if seconds in (None, inf) else round(seconds * 1000)
+
+
+def segment(name):
+    return quote(name, safe="")
+
+
+def result_of(response, content):
+    """Returns the body of a response, or raises its error."""
+    status = response.status
+    try:
+        body = decode(content) if content and response.content_type == "application/json" else content.decode() or None
+        if status < 300:
+            return body
+        code, message = body["code"], body.get("detail") or body["error"]
+    except (KeyError, TypeError, ValueError):
+        code = "invalid_reply" if 300 <= status < 500 else "outcome_unknown"
+        raise QueenError(code, f"a response with status {status} is not from a broker; check the URL", status) from None
+    if code == "ephemeral_forward_failed" and body.get("reason") != "not_executed":
+        code = "outcome_unknown"
+    raise QueenError(code, message, status)
+
+
+class Request:
+    """A request and the state of its attempts. It is *idempotent* if it may be resent after an unknown outcome."""
+
+    def __init__(self, method, path, body=None, *, query=None, is_idempotent=False, wait=0):
+        if wait > 0:
+            query = query | {"wait": True, "timeout": max(milliseconds(clamp(wait)), 1)}
+        fields = present(**query or {}).items()
+        query = urlencode({name: str(value).lower() if isinstance(value, bool) else value for name, value in fields})
+        self.method = method
+        self.target = f"{path}{'&' if '?' in path else '?'}{query}" if query else path
+        self.body = None if body is None else encode(body)
+        self.is_idempotent = is_idempotent
+        self.wait = clamp(wait)  # The duration of a long poll.
+        self.attempt_timeout = ATTEMPT_TIMEOUT_MIN_S
+        self.failures = 0
+        self.may_have_run = False
+
+
+class Http:
+    """The HTTP side of a Connection."""
+
+    def __init__(self, connection):
+        self.connection = connection
+        self.settings = connection.settings
+        self.urls = list(connection.urls)  # The first is in use.
+        self.pool = self.rejected_token = None
+        self.writes = set()  # The requests for which `Client.close` waits.
+
+    async def send(self, request, timeout):
+        """Returns the body of the response. Repeats the request within `timeout`, as long as that is safe."""
+        deadline = monotonic() + clamp(timeout) + request.wait
+        if request.method != "GET":
+            self.writes.add(request)
+        try:
+            while True:
+                try:
+                    return await self.attempt(request, deadline)
+                except QueenError as error:
+                    delay = backoff_s(request.failures)
+                    is_safe = request.is_idempotent or not request.may_have_run
+                    if is_safe and error.code in RETRY_CODES and monotonic() + delay + RETRY_TIME_MIN_S < deadline:
+                        await asyncio.sleep(delay)
+                    elif request.may_have_run and error.code != "outcome_unknown":
+                        raise QueenError("outcome_unknown", f"a response was lost, and then: {error}") from None
+                    else:
+                        raise
+        finally:
+            self.writes.discard(request)
+
+    async def attempt(self, request, deadline=inf):
+        """Sends the request once, or again at once if a rejected token can be replaced."""
+        tokens, url, token = self.connection.tokens, self.urls[0], None
+        try:
+            token = await self.token(deadline)
+            result = result_of(*await self.exchange(url, request, token, deadline))
+        except QueenError as error:
+            request.failures += 1
+            request.may_have_run |= error.code == "outcome_unknown"
+            if error.code in OUTAGE_CODES and url is self.urls[0]:
+                self.urls.append(self.urls.pop(0))
+            if error.status == 401:
+                if tokens and token == self.settings.token:
+                    self.rejected_token = token
+                    tokens.on_rejected()
+                if token != self.settings.token or (tokens and tokens.is_due()):
+                    return await self.attempt(request, deadline)
+            raise
+        if tokens and not tokens.error:
+            tokens.on_accepted()
+        return result
+
+    async def token(self, deadline):
+        """Waits for the token function only if there is no usable token. Renewals run in the background."""
+        tokens = self.connection.tokens
+        if tokens and self.settings.token in (None, self.rejected_token):
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(asyncio.shield(tokens.refresh()), clamp(deadline - monotonic()))
+            if tokens.error:
+                raise QueenError(*tokens.error.args)
+        return self.settings.token
+
+    async def exchange(self, url, request, token, deadline):
+        if error := self.connection.closed_error:
+            raise QueenError(*error.args)
+        if not self.pool:
+            from ._pool import Pool
+
+            self.pool = Pool(self.settings)
+        headers = {"Content-Type": "application/json"}
+        if token:
+            headers["Authorization"] = f"Bearer {token}"
+        if self.settings.tenant:
+            headers["x-queen-tenant"] = self.settings.tenant
+        started = monotonic()
+        timeout = min(deadline - started, request.attempt_timeout + request.wait if request.is_idempotent else inf)
+        if timeout <= 0:
+            raise QueenError("unavailable", "the request was not sent in time; raise the timeout")
+        # This must expire first, because only it shows that nothing was sent.
+        connect_timeout = 0.9 * min(timeout, request.attempt_timeout)
+        try:
+            return await self.pool.exchange(url, request, headers, connect_timeout, timeout)
+        finally:
+            if monotonic() - started >= connect_timeout:
+                request.attempt_timeout = min(2 * request.attempt_timeout, ATTEMPT_TIMEOUT_MAX_S)

@@ -1,0 +1,139 @@
+"""Transactions and jobs as plain data, and the form of their writes on the wire."""
+
+from base64 import b64encode
+from dataclasses import KW_ONLY, dataclass
+from math import ceil, inf
+from typing import Any, Generic, TypeVar
+from uuid import uuid4
+
+from ._http import API, Request, milliseconds, present
+from ._protocol import QueenError, decode, encode
+
+Payload = TypeVar("Payload")
+
+
+class Transaction:
+    """Writes that `Client.commit` applies together or not at all. Each key or timer may be written once.
+
+    The methods have the arguments of the client's, and send nothing. Each appends a dictionary to
+    `writes`, with its name under "op" and a JSON copy of its arguments.
+    """
+
+    def __init__(self) -> None:
+        self.writes: list[dict[str, Any]] = []
+        self._is_closed = False
+
+    def push(self, queue: str, payload: Any, *, partition=None, key=None, ttl=None) -> None:
+        """If `key` is a duplicate, the transaction fails with "duplicate"."""
+        self._add(op="push", queue=queue, payload=payload, **present(partition=partition, key=key, ttl=ttl))
+
+    def put(self, namespace: str, key: str, value: Any, *, ttl: float | None) -> None:
+        self._add(op="put", namespace=namespace, key=key, value=value, **present(ttl=ttl))
+
+    def put_if_absent(self, namespace: str, key: str, value: Any, *, ttl: float | None) -> None:
+        """If the key exists, the other writes are still applied."""
+        self._add(op="put_if_absent", namespace=namespace, key=key, value=value, **present(ttl=ttl))
+
+    def delete(self, namespace: str, key: str) -> None:
+        self._add(op="delete", namespace=namespace, key=key)
+
+    def once(self, namespace: str, key: str, *, ttl: float | None) -> None:
+        """Stores a marker. If it exists already, none of the writes is applied, and a job is only acked."""
+        self._add(op="once", namespace=namespace, key=key, **present(ttl=ttl))
+
+    def kv(self, operation: dict[str, Any]) -> None:
+        """Adds a KV operation in the form of the HTTP API, such as an `incr` or a write with `expect`."""
+        self._add(op="kv", operation=operation)
+
+    def schedule(self, queue: str, payload: Any = None, *, key: str, delay: float, partition=None, ttl=None) -> None:
+        options = present(partition=partition, ttl=ttl)
+        self._add(op="schedule", queue=queue, payload=payload, key=key, delay=delay, **options)
+
+    def cancel_timer(self, queue: str, key: str) -> None:
+        self._add(op="cancel_timer", queue=queue, key=key)
+
+    def _add(self, **write):
+        if self._is_closed:
+            raise QueenError("closed", "the job has ended; make its writes before the handler returns")
+        if write.get("ttl") == inf:
+            del write["ttl"]
+        self.writes.append(decode(encode(write)))
+
+
+@dataclass(eq=False)
+class Delivery(Generic[Payload]):
+    payload: Payload
+    _: KW_ONLY
+    partition: str = "Default"
+    key: str | None = None
+    """The idempotency key of a durable message, or the id of an ephemeral one."""
+    attempt: int = 1
+    """The broker's count of deliveries. It can omit a durable job's first one."""
+    subject: str | None = None
+    """The subject of a durable producer's token, which the broker has verified."""
+    cancelled: bool = False
+    """Whether the lease is lost, or `close` has timed out. A blocking handler should then return."""
+
+
+class EphemeralJob(Delivery[Payload]):
+    """A message of an ephemeral queue."""
+
+
+@dataclass(eq=False)
+class Job(Delivery[Payload], Transaction):
+    """A message of a durable queue, and the writes that commit with its ack. A test can build one by hand."""
+
+    def __post_init__(self):
+        Transaction.__init__(self)
+
+
+def push_item(queue, payload, partition=None, key=None, ttl=None):
+    item = {"queue": queue, "payload": payload, "transactionId": uuid4().hex if key is None else key}
+    return item | present(partition=partition, ttlMs=milliseconds(ttl))
+
+
+def put_operation(op, namespace, key, value, ttl=None):
+    lifetime = {"forever": True} if ttl in (None, inf) else {"ttlSeconds": ceil(ttl)}
+    return {"op": "put" if op == "put" else "putIfAbsent", "ns": namespace, "key": key, "value": value} | lifetime
+
+
+def schedule_operation(queue, payload, key, delay, partition=None, ttl=None):
+    timer = {"op": "schedule", "queue": queue, "timerKey": key, "delayMs": milliseconds(delay)}
+    message = {"txn": uuid4().hex, "payload": b64encode(encode(payload)).decode()}
+    return timer | message | present(partition=partition, ttlMs=milliseconds(ttl))
+
+
+class Commit(Request):
+    """The request that applies `writes`, and with `ack` also completes a job."""
+
+    def __init__(self, writes, ack=None):
+        self.marker_value = uuid4().hex  # Identifies the markers that an earlier attempt has stored.
+        operations = [{"type": "ack", **ack}] if ack else []
+        markers, kv, timers = [], [], []
+        for write in writes:
+            match write:
+                case {"op": "push", **fields}:
+                    operations.append({"type": "push", "items": [push_item(**fields)]})
+                case {"op": "put" | "put_if_absent"}:
+                    kv.append(put_operation(**write))
+                case {"op": "delete"}:
+                    kv.append({"op": "delete", "ns": write["namespace"], "key": write["key"]})
+                case {"op": "once"}:
+                    markers.append(put_operation(**write, value=self.marker_value) | {"required": True})
+                case {"op": "schedule", **fields}:
+                    timers.append(schedule_operation(**fields))
+                case {"op": "cancel_timer"}:
+                    timers.append({"op": "cancel", "queue": write["queue"], "timerKey": write["key"]})
+                case _:
+                    kv.append(write["operation"])
+        self.marker_indexes = range(len(operations), len(operations) + len(markers))
+        body = present(operations=operations, kv=markers + kv or None, timers=timers or None)
+        super().__init__("POST", f"{API}/transaction", body, is_idempotent=bool(ack or markers))
+
+    def is_applied(self, response):
+        """Returns False if a once marker existed. Raises the reason for any other rollback."""
+        if response["success"]:
+            return True
+        if response["reason"] == "kv_precondition" and response["failedIndex"] in self.marker_indexes:
+            return response.get("value") == self.marker_value
+        raise QueenError(response["reason"], response["error"])

@@ -1,0 +1,284 @@
+"""Runs a handler for each message of a queue.
+
+A *batch* is a list of messages that run in order in one slot: those that a pop has taken from one
+durable partition, or a single ephemeral message.
+"""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import ContextVar, copy_context
+from inspect import isawaitable, iscoroutinefunction
+from itertools import groupby
+from math import ceil, inf
+from time import monotonic
+
+from ._handler import JobHandler, call_in_thread
+from ._http import API, OUTAGE_CODES, Request, present, segment
+from ._members import CLOSE_TIMEOUT_S, Consumer
+from ._protocol import ApplicationError, QueenError, clamp, fail, log
+from ._service import describe, ends_process
+from ._streams import GENERATOR_TYPES
+from ._timers import backoff_s, wait_while
+from ._transaction import Commit, EphemeralJob, Job
+
+POLL_S = 5
+# The first pop shows at once whether the broker accepts the worker.
+FIRST_POLL_S = 0.001
+# The time that a closing worker gives its pop. Messages in an unread response would stay leased.
+LAST_POP_S = 0.25
+# The time for releasing the jobs that `close` has cancelled.
+RELEASE_TIMEOUT_S = 1
+# After this time, the rest of a batch is released, so that other partitions get the slot.
+BATCH_TIME_MAX_S = 1
+ERROR_CHARACTERS_MAX = 1000
+BLOCKED_WRITE_CODES = "kv_quota_exceeded", "timers_quota_exceeded", "kv_disabled", "timers_disabled"
+LEASE_LOST = "%r: lost the lease of job %s; nothing was committed"
+OUTCOME_UNKNOWN = "%r: outcome_unknown: job %s was either committed or will run again"
+
+current_job = ContextVar("current_job", default=None)
+
+
+def is_temporary(error):
+    if error.code == "queue_full":
+        return "can never fit" not in error.message
+    return error.status in (401, 429, 503) or error.code in OUTAGE_CODES + BLOCKED_WRITE_CODES
+
+
+def ephemeral_acks(queue, messages, group, status):
+    acks = [{"id": message["id"], "attempts": message["attempts"], "status": status} for message in messages]
+    return present(queue=queue, acks=acks, group=group)
+
+
+class Worker(Consumer):
+    """A running consumer of a queue."""
+
+    # A subclass provides `_pop_request(slots, wait)` and `_dispatch(messages)`.
+
+    def __init__(self, connection, queue, handler, concurrency, group, blocking):
+        if not isinstance(concurrency, int) or concurrency < 1:
+            raise ValueError("concurrency must be an integer of at least 1")
+        if blocking and iscoroutinefunction(handler):
+            raise TypeError("a blocking handler must be a plain function")
+        super().__init__(connection)
+        self._queue = queue
+        self._group = group
+        self._concurrency = concurrency
+        self._handler = JobHandler(handler)
+        self._threads = ThreadPoolExecutor(concurrency, "queen_rpc") if blocking else None
+        self._batches = set()  # Their tasks.
+        self._running = set()  # The jobs whose handler has not ended.
+        self._abandoned = connection.loop.create_future()  # Ends at the timeout of `close`.
+        self._problems = {}  # The last problem of each request that is being repeated.
+        self._pop = self._pop_request(concurrency, FIRST_POLL_S)
+
+    async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
+        """Stops taking jobs, finishes the running ones, and releases the others.
+
+        Cancels the handlers that remain after `timeout` seconds.
+        Inside one of its handlers, this returns without waiting for them.
+        """
+        task = self._stop(monotonic() + clamp(timeout))
+        if not self._is_in_handler():
+            await asyncio.shield(task)
+
+    def _is_in_handler(self):
+        return current_job.get() in self._running
+
+    async def _run(self):
+        while not self._closing:
+            try:
+                response = await self._send(self._pop, self._should_repeat_pop)
+            except QueenError as error:
+                return fail(self._started, error)
+            if not self._started.done():
+                self._started.set_result(None)
+            if response and response["messages"]:
+                self._dispatch(response["messages"])
+            while len(self._batches) >= self._concurrency:
+                await asyncio.wait(self._batches, return_when=asyncio.FIRST_COMPLETED)
+            self._pop = self._pop_request(self._concurrency - len(self._batches), POLL_S)
+
+    def _should_repeat_pop(self, error):
+        if self._started.done():
+            return not self._closing
+        # During an outage, a long poll gets 429 instead.
+        has_no_database = (error.status, error.code) == (503, "durable_unavailable")
+        return is_temporary(error) and error.status != 401 and not has_no_database
+
+    async def _send(self, request, should_repeat=is_temporary):
+        """Repeats the request without a time limit. A problem is logged once for all requests that it delays."""
+        try:
+            while True:
+                try:
+                    response = await self._connection.http.attempt(request)
+                    if self._problems.keys() == {request}:
+                        log.info("%r: resumed", self._queue)
+                    return response
+                except QueenError as error:
+                    if error.status == 401:
+                        self._connection.on_token_rejected(error)
+                    if self._connection.run_error or self._connection.closed_error or not should_repeat(error):
+                        raise
+                    problem = "outage" if error.code in OUTAGE_CODES else error.code
+                    if problem not in self._problems.values():
+                        log.warning("%r: %s; retrying", self._queue, error)
+                    self._problems[request] = problem
+                await asyncio.sleep(backoff_s(request.failures))
+        finally:
+            self._problems.pop(request, None)
+
+    def _start_batch(self, coroutine):
+        async def run():
+            try:
+                await coroutine
+            except QueenError as error:
+                log.warning("%r: cannot ack a job, which will run again: %s", self._queue, error)
+
+        self._batches.add(task := asyncio.create_task(run()))
+        task.add_done_callback(self._batches.discard)
+        return task
+
+    async def _handle(self, job, *interruptions):
+        """Returns the text of the handler's error, or None. Cancels the job if one of the futures ends first."""
+        self._running.add(job)
+        task = asyncio.create_task(self._call_handler(job))
+        await asyncio.wait([task, self._abandoned, *interruptions], return_when=asyncio.FIRST_COMPLETED)
+        if not task.done():
+            job.cancelled = True
+            if not self._threads:
+                task.cancel()
+            # The handler keeps its slot until it ends.
+            await asyncio.wait([task, self._abandoned], return_when=asyncio.FIRST_COMPLETED)
+        self._running.remove(job)
+        return None if job.cancelled else task.result()
+
+    async def _call_handler(self, job):
+        current_job.set(job)
+        try:
+            if self._threads:
+                run = self._connection.loop.run_in_executor
+                result = await run(self._threads, copy_context().run, call_in_thread, self._handler.call, job)
+            else:
+                result = self._handler.call(job)
+            if isawaitable(result):
+                result = await result
+            if type(result) in GENERATOR_TYPES:
+                raise TypeError("the handler of a job must not be a generator")
+            if isinstance(result, ApplicationError):
+                raise result
+        except BaseException as error:
+            if isinstance(error, GeneratorExit) or ends_process(error):
+                raise
+            if not job.cancelled:
+                return self._log_failure(error)
+        finally:
+            job._is_closed = True
+
+    def _log_failure(self, error):
+        """Returns the error's text, in a form that the broker can store."""
+        log.error("the handler of %r failed", self._queue, exc_info=error)
+        return describe(error)[:ERROR_CHARACTERS_MAX].replace("\0", "?").encode(errors="replace").decode()
+
+    def _on_stopping(self):
+        self._connection.loop.call_later(LAST_POP_S, self._task.cancel)
+
+    async def _finish(self):
+        await asyncio.wait([self._task])
+        await wait_while(lambda: self._batches and monotonic() < self._close_deadline, inf)
+        self._abandoned.set_result(None)
+        await wait_while(lambda: self._batches, monotonic() + RELEASE_TIMEOUT_S)
+        for task in self._batches:
+            task.cancel()
+        if self._threads:
+            self._threads.shutdown(wait=False)
+
+
+class EphemeralWorker(Worker):
+    def _pop_request(self, slots, wait):
+        query = {"queue": self._queue, "group": self._group, "batch": slots}
+        return Request("GET", f"{API}/ephemeral/pop", query=query, is_idempotent=True, wait=wait)
+
+    def _dispatch(self, messages):
+        for message in messages:
+            self._start_batch(self._run_job(message))
+
+    async def _run_job(self, message):
+        job = EphemeralJob(message["payload"], partition=message["partition"], key=message["id"])
+        job.attempt = message["attempts"]
+        status = "failed" if await self._handle(job) or job.cancelled else "completed"
+        body = ephemeral_acks(self._queue, [message], self._group, status)
+        request = Request("POST", f"{API}/ephemeral/ack", body, is_idempotent=True)
+        if (await self._send(request))["results"][0]["outcome"] == "unknown" and not request.may_have_run:
+            log.warning("%r: lost the lease of job %s; raise the queue's leaseSeconds", self._queue, job.key)
+
+
+class DurableWorker(Worker):
+    def __init__(self, connection, queue, handler, concurrency, group, blocking, lease):
+        if not 0 < lease < inf:
+            raise ValueError("lease must be a positive number of seconds")
+        self._lease_s = ceil(lease)
+        super().__init__(connection, queue, handler, concurrency, group, blocking)
+
+    def _pop_request(self, slots, wait):
+        query = {"consumerGroup": self._group, "subscriptionMode": "all", "leaseSeconds": self._lease_s}
+        query |= {"partitions": slots, "autopilot": True}
+        return Request("GET", f"{API}/pop/queue/{segment(self._queue)}", query=query, is_idempotent=True, wait=wait)
+
+    def _dispatch(self, messages):
+        lease = asyncio.create_task(self._keep_lease(messages[0]["leaseId"]))
+        partitions = groupby(messages, lambda message: message["partitionId"])
+        batches = [self._start_batch(self._run_batch(list(batch), lease)) for _, batch in partitions]
+        asyncio.gather(*batches, return_exceptions=True).add_done_callback(lambda _: lease.cancel())
+
+    async def _keep_lease(self, lease_id):
+        """Returns when the lease is lost. Only the broker knows that, because leases can outlast an outage."""
+        path, is_held = f"{API}/lease/{lease_id}/extend", True
+        with suppress(QueenError):  # The client is closing.
+            while is_held:
+                await asyncio.sleep(self._lease_s / 3)
+                request = Request("POST", path, {"seconds": self._lease_s}, is_idempotent=True)
+                is_held = (await self._send(request, lambda _: True))["success"]
+
+    async def _run_batch(self, messages, lease):
+        deadline, is_acked = inf, True
+        for message in messages:
+            ack = {name: message[name] for name in ("transactionId", "partitionId", "leaseId", "consumerGroup")}
+            if self._closing or lease.done() or not is_acked or monotonic() > deadline:
+                return await self._release(ack)
+            job = Job(message["data"], partition=message["partition"], key=ack["transactionId"])
+            job.subject = message.get("producerSub")
+            if message is messages[0]:  # The broker counts the deliveries of only this one.
+                job.attempt = message["deliveryAttempt"]
+                deadline = monotonic() + BATCH_TIME_MAX_S
+            failure = await self._handle(job, lease)
+            if job.cancelled:
+                log.warning(LEASE_LOST, self._queue, job.key)
+                return await self._release(ack)
+            if not failure:
+                try:
+                    is_acked = await self._commit(job.writes, ack)
+                except Exception as error:
+                    failure = self._log_failure(error)
+            if failure:  # This also releases the rest of the batch.
+                return await self._ack([ack | {"status": "failed", "error": failure}])
+
+    async def _commit(self, writes, ack):
+        """Returns False if the ack is rejected. Raises an error if the writes are."""
+        commit = Commit(writes, ack)
+        response = await self._send(commit)
+        if response.get("reason") == "rejected_ack":
+            log.warning(OUTCOME_UNKNOWN if commit.may_have_run else LEASE_LOST, self._queue, ack["transactionId"])
+            return False
+        return commit.is_applied(response) or await self._commit([], ack)
+
+    async def _release(self, ack):
+        """Returns a message and the rest of its batch to the queue, without spending a retry."""
+        if self._closing:  # This worker's last pop would receive them again.
+            await asyncio.wait([self._task])
+        # The broker counts a message that is returned on its own towards `maxDeliveries`.
+        await self._ack([ack | {"status": "retry"}] * 2)
+
+    async def _ack(self, acks):
+        body = present(acknowledgments=acks, consumerGroup=self._group)
+        await self._send(Request("POST", f"{API}/ack/batch", body, is_idempotent=True))

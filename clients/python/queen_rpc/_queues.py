@@ -5,6 +5,7 @@ from typing import Any
 from urllib.parse import quote
 
 from ._http import API, TIMEOUT_S, Request, milliseconds, present, segment
+from ._protocol import QueenError
 from ._transaction import Commit, EphemeralJob, Job, Transaction, push_item, put_operation, schedule_operation
 from ._workers import DurableWorker, EphemeralWorker, Worker, ephemeral_acks
 
@@ -93,25 +94,29 @@ class KeyValueStore(Routes):
 
     async def get(self, namespace: str, key: str, default: Any = None, *, timeout=TIMEOUT_S) -> Any:
         """Returns the committed value, or `default` if the key does not exist."""
-        result = await self._run({"op": "get", "ns": namespace, "key": key}, timeout)
+        request = Request("POST", f"{API}/kv", [{"op": "get", "ns": namespace, "key": key}], is_idempotent=True)
+        try:
+            [result] = (await self._connection().http.send(request, timeout))["results"]
+        except QueenError as error:
+            error._read = request  # Lets a worker wait for the store, instead of failing its job.
+            raise
         return result.get("value") if result["found"] else default
 
     async def put(self, namespace: str, key: str, value: Any, *, ttl: float | None, timeout=TIMEOUT_S) -> None:
-        await self._run(put_operation("put", namespace, key, value, ttl), timeout)
+        await self._write(put_operation("put", namespace, key, value, ttl), timeout)
 
     async def put_if_absent(
         self, namespace: str, key: str, value: Any, *, ttl: float | None, timeout=TIMEOUT_S
     ) -> bool:
         """Returns whether the value was stored."""
-        return (await self._run(put_operation("put_if_absent", namespace, key, value, ttl), timeout))["applied"]
+        return (await self._write(put_operation("put_if_absent", namespace, key, value, ttl), timeout))["applied"]
 
     async def delete(self, namespace: str, key: str, *, timeout=TIMEOUT_S) -> bool:
         """Returns whether the key existed."""
-        return (await self._run({"op": "delete", "ns": namespace, "key": key}, timeout))["applied"]
+        return (await self._write({"op": "delete", "ns": namespace, "key": key}, timeout))["applied"]
 
-    async def _run(self, operation, timeout):
-        response = await self._send("POST", "kv", timeout, [operation], is_idempotent=operation["op"] == "get")
-        return response["results"][0]
+    async def _write(self, operation, timeout):
+        return (await self._send("POST", "kv", timeout, [operation]))["results"][0]
 
 
 class EphemeralQueues(Routes):

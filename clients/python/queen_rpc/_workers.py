@@ -145,6 +145,7 @@ class Worker(Consumer):
         task = asyncio.create_task(self._call_handler(job))
         await asyncio.wait([task, self._abandoned, *interruptions], return_when=asyncio.FIRST_COMPLETED)
         if not task.done():
+            log.warning(LEASE_LOST, self._queue, job.key)
             job.cancelled = True
             if not self._threads:
                 task.cancel()
@@ -170,6 +171,10 @@ class Worker(Consumer):
         except BaseException as error:
             if isinstance(error, GeneratorExit) or ends_process(error):
                 raise
+            if isinstance(error, QueenError) and hasattr(error, "_read") and is_temporary(error):
+                job.cancelled = True  # It is released once keys can be read again.
+                with suppress(QueenError):
+                    await self._send(error._read, lambda error: is_temporary(error) and not self._closing)
             if not job.cancelled:
                 return self._log_failure(error)
         finally:
@@ -253,7 +258,6 @@ class DurableWorker(Worker):
                 deadline = monotonic() + BATCH_TIME_MAX_S
             failure = await self._handle(job, lease)
             if job.cancelled:
-                log.warning(LEASE_LOST, self._queue, job.key)
                 return await self._release(ack)
             if not failure:
                 try:

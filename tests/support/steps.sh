@@ -89,7 +89,7 @@ install_python_packages() {
   say "installing the Python packages"
   { [ -x "$venv/bin/pip" ] || python3 -m venv "$venv"; } &&
     "$venv/bin/python" -m pip install --quiet --disable-pip-version-check queen-mq==2.6.0 --editable clients/python \
-      gunicorn==27.0.1 pytest==9.2.0 opentelemetry-sdk==1.45.2 \
+      gunicorn==27.0.1 uvicorn==0.58.0 pytest==9.2.0 opentelemetry-sdk==1.45.2 \
       django==5.2.20 gevent==26.9.0 pyuwsgi==2.0.31 pydantic==2.14.4 'numpy>=2.2,<3'
 }
 
@@ -101,7 +101,7 @@ install_node_packages() {
 
 install_test_programs() {
   provide postgresql "the black-box tests" require_postgresql
-  provide curl "the examples for curl, and the reloading of certificates" require_programs curl
+  provide curl "the examples for curl, and the reloading of certificates" require_programs curl jq
   provide pgbouncer "the test of connection poolers" require_programs pgbouncer
   provide python "the Python SDK, library and examples" install_python_packages
   provide node "the JavaScript library and examples" install_node_packages

@@ -3,12 +3,16 @@
 //! An example is a `js`, `python` or `rust` block, or an `sh` block that calls `curl`. The `text`
 //! block after it is the expected output, in which `...` matches anything and whitespace is ignored.
 //! Each page gets a new broker and database, and its shell examples share their variables.
-//! An example that calls `client.run()` is a worker. It has no output, and serves the rest of its page.
+//! An example that calls `serve` and `client.run()` is a worker. It has no output, and runs until the
+//! end of its page or the next worker of its service. Any other example that calls `client.run()`
+//! gets SIGTERM once it has printed as many lines as are expected.
 //! The background jobs of a shell example end with it.
 
+use std::collections::HashMap;
 use std::fs;
+use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 
@@ -29,6 +33,9 @@ const JS_PRELUDE: &str = concat!(
     "setTimeout(() => process.exit(1), 300_000).unref();\n",
 );
 
+/// Ends an example that hangs.
+const PYTHON_PRELUDE: &str = "__import__('signal').alarm(300)\n";
+
 /// A background job would keep the example's output open. It may exit before it is signalled.
 const STOP_JOBS: &str = "trap 'kill $(jobs -p) 2>/dev/null || true' EXIT";
 
@@ -46,7 +53,7 @@ fn examples(page: &str) -> Vec<Example<'_>> {
     while let Some((language, code)) = blocks.next() {
         let calls_curl = language == "sh" && code.contains("curl ");
         let is_program = ["js", "python", "rust"].contains(&language);
-        if is_program && code.contains("client.run()") {
+        if is_program && code.contains("client.run()") && !services(code).is_empty() {
             examples.push(Example { language, code, output: None });
         } else if is_program || calls_curl {
             let Some(("text", output)) = blocks.next() else {
@@ -56,6 +63,10 @@ fn examples(page: &str) -> Vec<Example<'_>> {
         }
     }
     examples
+}
+
+fn services(code: &str) -> Vec<&str> {
+    code.split("serve(\"").skip(1).map(|rest| rest.split_once('"').unwrap().0).collect()
 }
 
 fn output_matches(expected: &str, actual: &str) -> bool {
@@ -84,7 +95,7 @@ fn command(example: &Example<'_>, broker: &Broker, variables: &str) -> Command {
         }
         "python" => {
             command = Command::new(python());
-            command.args(["-c", &code]);
+            command.args(["-uc", &format!("{PYTHON_PRELUDE}{code}")]);
         }
         "js" => {
             let url = broker.url().replacen("http", "ws", 1);
@@ -120,40 +131,65 @@ fn run(mut command: Command, variables: &mut String) -> String {
     output.to_owned()
 }
 
+/// Runs a program that works until SIGTERM, and returns all of its output.
+fn run_until_printed(mut command: Command, code: &str, lines: usize) -> String {
+    let mut program = Tail(command.stdout(Stdio::piped()).spawn().unwrap());
+    let mut stdout = BufReader::new(program.0.stdout.take().unwrap());
+    let mut output = String::new();
+    for _ in 0..lines {
+        stdout.read_line(&mut output).unwrap();
+    }
+    stop(program, code);
+    stdout.read_to_string(&mut output).unwrap();
+    output
+}
+
+fn stop(mut program: Tail, code: &str) {
+    signal(program.0.id(), Signal::TERM);
+    let status = program.0.wait().unwrap();
+    assert!(status.success(), "this example ended with {status}:\n{code}");
+}
+
 /// Returns once the worker has started all of its services.
 fn start_worker(mut command: Command, code: &str, broker: &Broker) -> Tail {
-    let queues = code.split("serve(\"").skip(1).map(|rest| rest.split_once('"').unwrap().0);
-    let queues = Vec::from_iter(queues);
+    let queues = services(code);
     let count_members = |queue: &str| {
         let response =
             broker.plain_client().get(&format!("/api/v1/ephemeral/queues/{queue}/members"));
         response.json()["members"].as_array().map_or(0, Vec::len)
     };
-    let before = count_members(queues[0]);
+    eventually("the previous worker has left", || count_members(queues[0]) == 0);
     assert!(queues.iter().all(|queue| *queue == queues[0]), "one queue per worker:\n{code}");
     let worker = Tail(command.spawn().expect("`cargo test --no-run` builds the Rust examples"));
-    eventually(code, || count_members(queues[0]) == before + queues.len());
+    eventually(code, || count_members(queues[0]) == queues.len());
     worker
 }
 
 /// Returns a description of each example whose output differs from the documented one.
 fn run_page(path: &Path, examples: &[Example<'_>], broker: &Broker) -> Vec<String> {
-    let (mut variables, mut workers, mut failures) = (String::new(), Vec::new(), Vec::new());
+    let (mut variables, mut workers, mut failures) = (String::new(), HashMap::new(), Vec::new());
     for example in examples {
         let command = command(example, broker, &variables);
-        let Example { code, output, .. } = example;
+        let Example { code, output, .. } = *example;
         let Some(output) = output else {
-            workers.push((start_worker(command, code, broker), code));
+            let service = services(code)[0];
+            if let Some((previous, code)) = workers.remove(service) {
+                stop(previous, code);
+            }
+            workers.insert(service, (start_worker(command, code, broker), code));
             continue;
         };
-        let actual = run(command, &mut variables);
+        let actual = if code.contains("client.run()") {
+            run_until_printed(command, code, output.lines().count())
+        } else {
+            run(command, &mut variables)
+        };
         if !output_matches(output, &actual) {
             failures.push(format!("{path:?}:\n{code}expected:\n{output}actual:\n{actual}"));
         }
     }
-    for (mut worker, code) in workers {
-        signal(worker.0.id(), Signal::TERM);
-        assert!(worker.0.wait().unwrap().success(), "{path:?} does not drain:\n{code}");
+    for (worker, code) in workers.into_values() {
+        stop(worker, code);
     }
     failures
 }

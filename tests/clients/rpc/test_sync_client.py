@@ -32,7 +32,7 @@ def eventually(condition):
 
 def test_guide_shows_the_tested_files():
     guide = (ROOT / "docs/guides/testing.md").read_text()
-    for name in "conftest.py", "test_quotes.py":
+    for name in "conftest.py", "test_payments.py", "test_quotes.py":
         assert (EXAMPLE / name).read_text() in guide
 
 

@@ -8,9 +8,8 @@ from contextlib import asynccontextmanager, suppress
 from typing import Annotated
 from uuid import UUID
 
-import httpx
 import jwt
-from common import PRODUCTS, api
+from common import PRODUCTS
 from fastapi import Depends, FastAPI, Header, HTTPException, Request
 from fastapi.responses import JSONResponse
 from fastapi.staticfiles import StaticFiles
@@ -39,7 +38,7 @@ client = Client(token=own_token)
 
 
 async def read(**operation):
-    return (await api(own_token(), "kv", {"operations": [operation]}))["results"][0]
+    return (await client.http("POST", "/api/v1/kv", {"operations": [operation]}))["results"][0]
 
 
 async def invalidate():
@@ -80,10 +79,9 @@ User = Annotated[str, Depends(current_user)]
 
 
 @app.exception_handler(QueenError)
-@app.exception_handler(httpx.HTTPError)
 async def failed_call(_request, error):
     """Only an application error is meant for the user. Other messages can contain internal details."""
-    if getattr(error, "handler_code", None):
+    if error.handler_code:
         return JSONResponse({"detail": error.message}, 422)
     print(f"gateway: {error!r}", flush=True)
     return JSONResponse({"detail": "The shop is unavailable. Please try again."}, 503)
@@ -105,7 +103,7 @@ async def load_products():
 async def products():
     """Caches the load instead of its result, so that an invalidation during the load is not lost."""
     load, expires = cache.get("products", (None, 0))
-    # The maximum age covers a writer that crashes before it publishes.
+    # The maximum age covers a change whose notification is late or has failed.
     cached = time.monotonic() < expires and not (load.done() and load.exception())
     if not cached:
         load = asyncio.create_task(load_products())
@@ -122,9 +120,8 @@ async def quote(cart: dict):
 
 
 async def push(order_key, event, **fields):
-    """The broker drops a repeated `transactionId` of a partition, so the page can safely retry."""
-    item = {"queue": "orders", "partition": order_key, "transactionId": event, "payload": {"event": event, **fields}}
-    await api(own_token(), "push", {"items": [item]})
+    """The broker drops a repeated key of a partition, so the page can safely retry."""
+    await client.push("orders", {"event": event, **fields}, partition=order_key, key=event)
 
 
 @app.post("/api/orders", status_code=202)
@@ -136,7 +133,7 @@ async def place(cart: dict, user: User, idempotency_key: Annotated[UUID, Header(
 
 @app.post("/api/orders/{order_id}/pay", status_code=202)
 async def pay(order_id: UUID, user: User):
-    if not (await read(op="get", ns="orders", key=f"{user}:{order_id}"))["found"]:
+    if not await client.kv.get("orders", f"{user}:{order_id}"):
         raise HTTPException(404, "There is no such order.")
     await push(f"{user}:{order_id}", "pay")
 

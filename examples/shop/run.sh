@@ -57,7 +57,8 @@ run_program() {
   advice) token advice --consume ephemeral:advice && exec node advice.js ;;
   load) token load --produce ephemeral:quotes && exec node load.js "${@:2}" ;;
   orders)
-    token orders --{produce,consume}={durable:orders,kv:orders,kv:reserved} --produce=ephemeral:{stock.changed,'user:*'}
+    token orders --{produce,consume}={durable:orders,durable:notifications,kv:orders,kv:reserved} \
+      --produce=ephemeral:{stock.changed,'user:*'}
     exec .venv/bin/python orders.py
     ;;
   shipping)

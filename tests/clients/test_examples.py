@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[2]
 URL = os.environ["QUEEN_URL"]
 PYTHON = [sys.executable, "-Buc"]
 NODE = [os.getenv("QUEEN_TEST_NODE", "node"), "--input-type=module", "--eval"]
+NPM = {"npm_config_prefer_offline": "true", "npm_config_audit": "false"}
 TIMEOUT_S = 30
 # Inserted into a handler, so that the signal arrives while it runs. A launcher sends it again.
 SIGTERM = "import os" + 2 * "; os.kill(os.getpid(), 15); await asyncio.sleep(0.1)"
@@ -94,9 +95,8 @@ def checkout(tmp_path):
 
 
 def import_after_another_install(install, directory):
-    settings = {"npm_config_prefer_offline": "true", "npm_config_audit": "false"}
     script = f"mkdir other && (cd other && npm init -y) && {install} && npm install ./other"
-    subprocess.check_call(script, shell=True, cwd=directory, env=os.environ | settings)
+    subprocess.check_call(script, shell=True, cwd=directory, env=os.environ | NPM)
     subprocess.check_call([*NODE, "import 'queen-rpc'"], cwd=directory)
 
 
@@ -113,9 +113,18 @@ def test_shop_survives_another_npm_install(checkout):
     import_after_another_install(install, checkout / "examples/shop")
 
 
+def test_typescript_examples_compile_and_pass(tmp_path):
+    guide = (ROOT / "docs/guides/testing.md").read_text()
+    for file, code in re.findall(r"```ts\n// (\S+)\n(.*?)```", guide, re.DOTALL):
+        (tmp_path / file).write_text(code)
+    install, check = re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)
+    script = f'npm init -y\nnpm install "$(npm pack "$0")"\n{install}{check}'
+    subprocess.check_call(["bash", "-ec", script, ROOT / "clients/javascript"], cwd=tmp_path, env=os.environ | NPM)
+
+
 def test_sdk_worker_finishes_its_jobs_at_sigterm(name):
     edits = {'"videos"': repr(name), ".limit(1)": "", "for n in range(3)": "for n in [0]"}
-    output = run(source("docs/guides/durable-queues.md", edits | {"await asyncio.sleep(3)": SIGTERM}))
+    output = run(source("docs/reference/compatibility.md", edits | {"await asyncio.sleep(3)": SIGTERM}))
     assert "rendered 0 1" in output
     assert api.get(f"resources/queues/{name}/depth").json()["pending"] == 0
 
@@ -123,20 +132,13 @@ def test_sdk_worker_finishes_its_jobs_at_sigterm(name):
 def test_sdk_worker_exits_at_a_second_interrupt(name):
     interrupts = "import os" + 2 * "; os.kill(os.getpid(), 2); await asyncio.sleep(0.7)"
     with pytest.raises(subprocess.CalledProcessError, match="SIGINT"):
-        run(source("docs/guides/durable-queues.md", {'"videos"': repr(name), "await asyncio.sleep(3)": interrupts}))
+        run(source("docs/reference/compatibility.md", {'"videos"': repr(name), "await asyncio.sleep(3)": interrupts}))
 
 
-@pytest.mark.parametrize(("interpreter", "file"), [(sys.executable, "worker.py"), (NODE[0], "worker.mjs")])
-def test_worker_loop_exits_only_at_a_second_interrupt(start, name, interpreter, file):
-    push(name, "a", {"seconds": 600})
-    worker = start(interpreter, ROOT / "examples" / file, URL, name, stdout=subprocess.PIPE)
-    assert "started" in worker.stdout.readline()
-    for number, pause_s in (signal.SIGINT, 0.02), (signal.SIGINT, 0.6), (signal.SIGTERM, 0.1):
-        worker.send_signal(number)
-        time.sleep(pause_s)
-    assert worker.poll() is None
-    worker.send_signal(signal.SIGINT)
-    assert worker.wait(TIMEOUT_S) != 0
+def test_readme_worker_commits_its_writes(start, name):
+    push("payments", name, 450)
+    worker = start(*PYTHON, source("README.md", {}))
+    wait_until(lambda: api.get(f"kv/orders/{name}").json().get("value") == "paid", worker)
 
 
 def test_booking_dead_letters_a_bad_event(name):
@@ -146,9 +148,9 @@ def test_booking_dead_letters_a_bad_event(name):
     assert dead_letters(f"bookings-{name}") == ["bad"]
 
 
-def test_booking_finishes_its_event_at_sigterm():
-    output = run(source("examples/booking.py", {"await step.commit()": f"{SIGTERM}; await step.commit()"}))
-    assert "ada: held" in output and "confirmed" not in output
+def test_booking_finishes_its_event_at_sigterm(name):
+    run(source("examples/booking.py", {UNIQUE: name, "job.put(": f"{SIGTERM}; job.put("}))
+    assert api.get(f"kv/bookings-{name}/ada").json()["value"] == "held"
 
 
 def test_inbox_responder_survives_bad_requests(name):
@@ -213,13 +215,27 @@ def test_shop_dead_letters_bad_events(start):
     def place(**fields):
         return {"event": "place", "order": {"item": "assam", "count": 1, "user": "ada"} | fields}
 
-    # An exception, a response with status 400, and a rollback.
+    # Two exceptions, and a rollback.
     bad = ["bad", place(count="one"), place(note="x" * 70_000)]
     push("orders", "ada:1", *bad, place())
-    worker = start(sys.executable, "-B", ROOT / "examples/shop/orders.py", env=os.environ | {"QUEEN_TOKEN": "unused"})
+    worker = start(sys.executable, "-B", ROOT / "examples/shop/orders.py")
     wait_until(lambda: api.get("kv/orders/ada:1").json()["found"], worker)
     assert len(dead_letters("orders")) == len(bad)
+    wait_until(lambda: api.get("resources/queues/notifications/depth").json()["pending"] == 0, worker)
     stop(worker)
+
+
+def test_shop_does_not_oversell(start):
+    keys = [f"bob:{n}" for n in range(8)]
+    for key in keys:
+        push("orders", key, {"event": "place", "order": {"item": "puerh", "count": 1, "user": "bob"}})
+
+    def states():
+        return sorted((api.get(f"kv/orders/{key}").json().get("value") or {}).get("state", "") for key in keys)
+
+    worker = start(sys.executable, "-B", ROOT / "examples/shop/orders.py", env=os.environ | {"SHOP_HOLD_S": "600"})
+    wait_until(lambda: all(states()), worker)
+    assert states() == 3 * ["held"] + 5 * ["sold out"]
 
 
 @pytest.mark.parametrize(

@@ -30,4 +30,3 @@ mod traces;
 mod ttl;
 pub(crate) mod upgrade;
 mod warnings;
-mod worker_examples;

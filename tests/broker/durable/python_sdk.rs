@@ -1,4 +1,4 @@
-//! Runs the published Python SDK against the durable routes, and the examples that use it.
+//! Runs the published Python SDK against the durable routes, and the programs in `examples/`.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;

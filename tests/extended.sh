@@ -49,6 +49,7 @@ step "workflows" bash tests/workflows.sh
 step "alert rules and Grafana queries" bash tests/support/promtool.sh
 join_step
 
+step "queues and jobs of the libraries" bash tests/clients/queues/run.sh
 step "dashboard" bash tests/clients/dashboard.sh
 step "JavaScript library in Chromium" bash tests/clients/browser.sh
 fork_step "shop example" bash tests/clients/shop.sh
@@ -60,6 +61,7 @@ port=26632
 cluster=(env TMPDIR="$(fast_temp_dir)" bash tuning/cluster.sh --broker "$debug_broker" --port "$port")
 for proxy in haproxy nginx; do
   step "cluster behind $proxy" "${cluster[@]}" --proxy "$proxy" -- python3 tests/clients/load_balancer.py
+  step "limits of $proxy" python3 tests/clients/proxy_limits.py "$proxy"
 done
 step "deploys through HAProxy" env QUEEN_TEST_HAPROXY="$(PATH=$PATH:/usr/sbin command -v haproxy)" \
   "${cargo_test[@]}" --test broker deploys_lose_no_calls -- --ignored

@@ -1,0 +1,82 @@
+// Runs the commands of remote.py, which have the names and units of the Python library.
+
+import { readFileSync } from "node:fs";
+import { createInterface } from "node:readline";
+import { Client, Job, QueenError, Transaction } from "../../../clients/javascript/index.js";
+
+const DURATIONS = ["ttl", "delay", "lease", "timeout", "wait"];
+const outcomes = [];
+const workers = [];
+const emit = (event) => console.log(JSON.stringify(event));
+const camelCase = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+const client = new Client({
+  shuffleUrls: false,
+  tls: process.env.CA_FILE && { ca: readFileSync(process.env.CA_FILE) },
+  onError: (error) => emit({ log: `${error.code}: ${error.message} ${error.cause ?? ""}` }),
+});
+
+function translate(options) {
+  const entry = ([name, value]) =>
+    DURATIONS.includes(name) ? [`${name}Ms`, value && value * 1000] : [camelCase(name), value];
+  return Object.fromEntries(Object.entries(options).map(entry));
+}
+
+function call(target, method, args, options) {
+  const [name, inner] = camelCase(method).split(".");
+  if (inner) return call(target[name], inner, args, options);
+  return Object.keys(options).length > 0 ? target[name](...args, translate(options)) : target[name](...args);
+}
+
+function write(transaction, writes) {
+  for (const each of writes) call(transaction, ...each);
+  return transaction;
+}
+
+async function handler(job) {
+  const { payload, partition, key, attempt } = job;
+  const id = outcomes.length;
+  emit({ job: { id, payload, partition, key, attempt } });
+  job.signal.addEventListener("abort", () => emit({ cancelled: id }));
+  const { writes, error } = await new Promise((resolve) => outcomes.push(resolve));
+  write(job, writes);
+  if (error) throw new Error(error);
+}
+
+async function execute(method, args, options) {
+  switch (method) {
+    case "work":
+    case "ephemeral.work":
+      workers.push(await call(client, method, [...args, handler], options));
+      return null;
+    case "close_worker":
+      return call(workers.pop(), "close", [], options);
+    case "serve":
+      await client.serve(...args, (payload) => payload, options);
+      return null;
+    case "commit":
+      return call(client, method, [write(new Transaction(), ...args)], options);
+    case "push_many":
+      return call(client, method, [args[0], args[1].map(translate)], options);
+    case "build_job": {
+      const { payload, partition, attempt, writes } = write(new Job(args[0], options), args[1]);
+      return { payload, partition, attempt, writes };
+    }
+    default:
+      return call(client, method, args, options);
+  }
+}
+
+process.stdin.on("end", () => process.exit(1));
+createInterface({ input: process.stdin }).on("line", async (line) => {
+  const command = JSON.parse(line);
+  if ("finish" in command) return outcomes[command.finish](command);
+  try {
+    emit({ id: command.id, result: (await execute(...command.call)) ?? null });
+  } catch (error) {
+    emit({ id: command.id, error: `${error instanceof QueenError ? error.code : "invalid"}: ${error.stack}` });
+  }
+});
+emit({ ready: true });
+await client.run();
+// The process exits only if the library has left no timer or socket active.
+process.stdin.destroy();

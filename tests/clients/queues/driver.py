@@ -1,0 +1,141 @@
+"""Runs the commands of remote.py with Client, or with SyncClient if the first argument is `threads`."""
+
+import asyncio
+import itertools
+import json
+import logging
+import os
+import ssl
+import sys
+import threading
+from concurrent.futures import Future, wait
+from operator import attrgetter
+
+from queen_rpc import Client, Job, QueenError, SyncClient, Transaction
+
+IS_SYNC = sys.argv[1] == "threads"
+output_lock = threading.Lock()
+job_ids = itertools.count()
+outcomes = {}
+workers = []
+
+
+def emit(**event):
+    with output_lock:
+        print(json.dumps(event), flush=True)
+
+
+class Log(logging.Handler):
+    def emit(self, record):
+        emit(log=self.format(record))
+
+
+def write(transaction, writes):
+    for method, arguments, options in writes:
+        getattr(transaction, method)(*arguments, **options)
+    return transaction
+
+
+def start(job):
+    job_id = next(job_ids)
+    outcomes[job_id] = Future()
+    emit(job={"id": job_id, "payload": job.payload, "partition": job.partition, "key": job.key, "attempt": job.attempt})
+    return job_id
+
+
+def finish(job, outcome):
+    write(job, outcome["writes"])
+    if outcome["error"]:
+        raise RuntimeError(outcome["error"])
+
+
+async def handler(job):
+    job_id = start(job)
+    while not outcomes[job_id].done():
+        try:
+            await asyncio.shield(asyncio.wrap_future(outcomes[job_id]))
+        except asyncio.CancelledError:
+            emit(cancelled=job_id)
+    finish(job, outcomes[job_id].result())
+
+
+def blocking_handler(job):
+    job_id = start(job)
+    while wait([outcomes[job_id]], 0.02).not_done:
+        if job.cancelled:
+            emit(cancelled=job_id)
+            break
+    finish(job, outcomes[job_id].result())
+
+
+def execute(call, method, arguments, options):
+    match method:
+        case "work" | "ephemeral.work":
+            workers.append(
+                call(attrgetter(method)(client), *arguments, blocking_handler if IS_SYNC else handler, **options)
+            )
+        case "close_worker":
+            call(workers.pop().close, **options)
+        case "serve":
+            call(client.serve, *arguments, lambda payload: payload, **options)
+        case "commit":
+            return call(client.commit, write(Transaction(), *arguments), **options)
+        case "build_job":
+            job = write(Job(arguments[0], **options), arguments[1])
+            return {"payload": job.payload, "partition": job.partition, "attempt": job.attempt, "writes": job.writes}
+        case _:
+            return call(attrgetter(method)(client), *arguments, **options)
+
+
+def respond(call, command):
+    try:
+        emit(id=command["id"], result=execute(call, *command["call"]))
+    except Exception as error:
+        emit(id=command["id"], error=f"{error.code if isinstance(error, QueenError) else 'invalid'}: {error!r}")
+
+
+def read_commands(call):
+    emit(ready=True)
+    # A thread that is reading `sys.stdin` would make the interpreter abort at its exit.
+    for command in map(json.loads, open(0, closefd=False)):
+        if "finish" in command:
+            outcomes[command["finish"]].set_result(command)
+        else:
+            threading.Thread(target=respond, args=[call, command]).start()
+    os._exit(1)
+
+
+async def run_async():
+    def call(function, *arguments, **options):
+        async def in_loop():
+            return await function(*arguments, **options)
+
+        return asyncio.run_coroutine_threadsafe(in_loop(), loop).result()
+
+    loop = asyncio.get_running_loop()
+    threading.Thread(target=read_commands, args=[call], daemon=True).start()
+    await client.run()
+
+
+def run_sync():
+    def call(function, *arguments, **options):
+        return function(*arguments, **options)
+
+    threading.Thread(target=read_commands, args=[call], daemon=True).start()
+    client.run()
+
+
+if "INTEGER_PAYLOADS" in os.environ:
+    from pydantic import BaseModel
+
+    class Model(BaseModel):
+        """Only an annotation that contains a model is validated."""
+
+    handler.__annotations__ = blocking_handler.__annotations__ = {"job": Job[int | Model]}
+logging.basicConfig(handlers=[Log()])
+tls = ssl.create_default_context(cafile=os.environ["CA_FILE"]) if "CA_FILE" in os.environ else None
+client = (SyncClient if IS_SYNC else Client)(tls=tls, shuffle_urls=False)
+if IS_SYNC:
+    run_sync()
+else:
+    asyncio.run(run_async())

@@ -5,7 +5,7 @@ import { Broadcast, Call, Calls, HandlerScope, MembersPage, Publish, requestBody
 import { Connection } from "./connection.js";
 import { Subscription } from "./consumers.js";
 import { QueenError, closedError } from "./errors.js";
-import { Http, segment } from "./http.js";
+import { Http, isSegment, segment } from "./http.js";
 import { MemberWatch, toMember } from "./members.js";
 import { BOOLEAN, CALL_OPTIONS, COUNT, DURATION, FUNCTION, OBJECT, STRING, check, checkOptions } from "./options.js";
 import { checkReceived } from "./payloads.js";
@@ -13,18 +13,18 @@ import { platform } from "./platform.js";
 import { Service, isInHandlerOf } from "./service.js";
 import { ephemeralQueues, keyValueStore } from "./stores.js";
 import { StreamRequest } from "./streams.js";
-import { Job, Transaction, commit, encodePush, encodeTimer, toWrite } from "./transactions.js";
+import { Job, commit, encodePush, encodeTimer, toWrite } from "./transactions.js";
 import { DurableWorker, EphemeralWorker } from "./workers.js";
 
 export { ApplicationError, GapError, QueenError } from "./errors.js";
-export { EphemeralJob, Job, Transaction } from "./transactions.js";
+export { Job, Transaction } from "./transactions.js";
 
 const DEFAULT_URL = "http://127.0.0.1:6632";
 const CLOSE_TIMEOUT_MS = 70_000;
 const CONCURRENCY_REQUIRED =
   "the option concurrency is required: set it to the number of handlers that can really run at once " +
   "(such as the size of a database pool, or 1 for CPU-bound work), " +
-  "so that further calls wait at the broker, where they can be shed";
+  "so that further calls or jobs wait at the broker, where calls can be shed";
 
 const TOKEN = {
   expected: "a string or a function",
@@ -91,9 +91,9 @@ export class Client {
     if (urls === undefined) [urls, options] = fromEnvironment(options);
     this.#connection = new Connection(urls, options, (error) => this.#onRejected(error));
     this.#calls = new Calls(this.#connection);
-    this.#http = new Http(this.#connection);
+    this.#http = new Http(this.#connection, options.tls);
     this.kv = keyValueStore(this.#http);
-    this.ephemeral = ephemeralQueues(this.#http, (...args) => this.#work(EphemeralWorker, WORK_OPTIONS, ...args));
+    this.ephemeral = ephemeralQueues(this.#http, this.#startHandler.bind(this, EphemeralWorker, WORK_OPTIONS));
   }
 
   setToken(token) {
@@ -143,13 +143,8 @@ export class Client {
     });
   }
 
-  async serve(service, handler, options = {}) {
-    check("the handler", handler, FUNCTION);
-    checkOptions(options, SERVE_OPTIONS);
-    if (!options.concurrency) throw new TypeError(CONCURRENCY_REQUIRED);
-    const worker = new Service(this.#connection, service, handler, options);
-    const close = await this.#start(worker, options.signal);
-    return { close: (options) => closeWith(close, [worker], options) };
+  serve(service, handler, options) {
+    return this.#startHandler(Service, SERVE_OPTIONS, service, handler, options);
   }
 
   async subscribe(topic, options = {}) {
@@ -164,52 +159,46 @@ export class Client {
     return Object.defineProperty(iterator, "members", { get: () => [...watch.members.values()] });
   }
 
-  async push(queue, payload, options) {
-    const items = [encodePush(toWrite("push", { queue, payload }, options, CALL_OPTIONS))];
-    return (await this.#http.send("POST", "/api/v1/push", { items }, { ...options, canResend: true }))[0];
+  async push(queue, payload, { timeoutMs, signal, ...options } = {}) {
+    return (await this.pushMany(queue, [{ ...options, payload }], { timeoutMs, signal }))[0];
   }
 
-  async pushMany(queue, messages, options = {}) {
-    checkOptions(options, CALL_OPTIONS);
-    const encode = (item) =>
-      encodePush(toWrite("push", { queue, payload: item.payload }, item, { payload: JSON_VALUE }));
-    const items = [...messages].map(encode);
-    return items.length ? this.#http.send("POST", "/api/v1/push", { items }, { ...options, canResend: true }) : [];
+  async pushMany(queue, messages, options) {
+    if (!messages.every((message) => message?.payload !== undefined)) throw new TypeError("a message needs a payload");
+    const items = messages.map(({ payload, ...fields }) => encodePush(toWrite("push", queue, payload, fields)));
+    return items.length ? this.#http.call("POST", "/api/v1/push", { body: { items }, canResend: true }, options) : [];
   }
 
-  async configure(queue, queueOptions, options = {}) {
-    checkOptions(options, CALL_OPTIONS);
-    const body = { queue, options: queueOptions };
-    return this.#http.send("POST", "/api/v1/configure", body, { ...options, canResend: true });
+  configure(queue, fields, options) {
+    return this.#http.call("POST", "/api/v1/configure", { body: { queue, options: fields }, canResend: true }, options);
   }
 
-  async schedule(queue, payload, options) {
-    const timer = encodeTimer(toWrite("schedule", { queue, payload }, options, CALL_OPTIONS));
-    return (await this.#http.send("POST", "/api/v1/timers", [timer], options)).results[0];
+  async schedule(queue, payload, { timeoutMs, signal, ...options } = {}) {
+    const body = [encodeTimer(toWrite("schedule", queue, payload, options))];
+    return (await this.http("POST", "/api/v1/timers", body, { timeoutMs, signal })).results[0];
   }
 
   async cancelTimer(queue, key, options) {
-    const path = `/api/v1/timers/${segment(queue)}/${segment(key)}`;
-    return (await this.http("DELETE", path, null, options)).status === "cancelled";
+    // Pauses and quotas do not apply to DELETE, but it cannot take every name.
+    const path = [queue, key].every(isSegment) && `/api/v1/timers/${segment(queue)}/${segment(key)}`;
+    if (path) return (await this.http("DELETE", path, null, options)).ok;
+    return (await this.http("POST", "/api/v1/timers", [{ op: "cancel", queue, timerKey: key }], options)).results[0].ok;
   }
 
   async commit(transaction, options = {}) {
     checkOptions(options, CALL_OPTIONS);
-    if (!(transaction instanceof Transaction)) throw new TypeError("expected a Transaction");
     if (transaction instanceof Job) throw new TypeError("a job is committed when its handler returns");
     return !transaction.writes.length || commit(this.#http, transaction.writes, [], options);
   }
 
   work(queue, handler, options) {
-    return this.#work(DurableWorker, { ...WORK_OPTIONS, leaseMs: COUNT }, queue, handler, options);
+    return this.#startHandler(DurableWorker, { ...WORK_OPTIONS, leaseMs: COUNT }, queue, handler, options);
   }
 
-  async http(method, path, body = null, options = {}) {
-    checkOptions(options, { ...CALL_OPTIONS, query: OBJECT });
+  async http(method, path, body, options) {
     if (!path?.startsWith("/")) throw new TypeError('the path must start with "/", as in /api/v1/dlq');
-    method = method.toUpperCase();
-    const canResend = method === "GET" && !/^\/api\/v1(\/ephemeral)?\/pop\b/.test(path);
-    return checkReceived(await this.#http.send(method, path, body, { ...options, canResend }));
+    const canResend = /^GET$/i.test(method) && !/^\/api\/v1(\/ephemeral)?\/pop\b/.test(path);
+    return checkReceived(await this.#http.call(method, path, { known: { query: OBJECT }, body, canResend }, options));
   }
 
   async run(options = {}) {
@@ -245,11 +234,11 @@ export class Client {
     });
   }
 
-  async #work(Worker, knownOptions, queue, handler, options = {}) {
+  async #startHandler(Type, knownOptions, name, handler, options = {}) {
     check("the handler", handler, FUNCTION);
     checkOptions(options, knownOptions);
-    check("the option concurrency", options.concurrency, COUNT);
-    const worker = new Worker(this.#http, queue, handler, options);
+    if (!options.concurrency) throw new TypeError(CONCURRENCY_REQUIRED);
+    const worker = new Type(this.#connection, name, handler, options, this.#http);
     const close = await this.#start(worker, options.signal);
     return { close: (options) => closeWith(close, [worker], options) };
   }

@@ -8,8 +8,11 @@ import { TokenSource } from "./tokens.js";
 
 const CLOSE_STEP_TIMEOUT_MS = 3000;
 // The limit for opening a session starts short, so that the next broker is tried soon.
-export const CONNECT_TIMEOUT_MIN_MS = 2000;
-export const CONNECT_TIMEOUT_MAX_MS = 32_000;
+const CONNECT_TIMEOUT_MIN_MS = 2000;
+const CONNECT_TIMEOUT_MAX_MS = 32_000;
+
+/** Returns the limit for the next attempt, after one that took `ms`. */
+export const connectTimeoutMs = (ms) => Math.min(Math.max(2 * ms, CONNECT_TIMEOUT_MIN_MS), CONNECT_TIMEOUT_MAX_MS);
 
 function shuffle(items) {
   for (let index = items.length - 1; index > 0; index--) {
@@ -100,13 +103,11 @@ export class Connection {
   }
 
   /** Calls `send` with the settings, and again if it fails with a token that can be replaced. */
-  async withToken(send, rejectedToken) {
-    if (this.#settings.token === rejectedToken) {
-      await this.#tokens?.refresh();
-      if (this.#tokens?.error) throw this.#tokens.error;
-    }
-    this.#renewIfDue();
+  async withToken(send) {
+    if (this.#settings.token) this.#renewIfDue();
+    else await this.#tokens?.refresh();
     const { token } = this.#settings;
+    if (!token && this.#tokens) throw this.#tokens.error;
     try {
       const response = await send(this.#settings);
       if (!this.#tokens?.error) this.#tokens?.onAccepted();
@@ -114,8 +115,9 @@ export class Connection {
     } catch (error) {
       if (error.status !== 401) throw error;
       if (token === this.#settings.token) this.#tokens?.onRejected();
-      if (token === this.#settings.token && !this.#tokens?.isChanging) throw error;
-      return this.withToken(send, token);
+      await this.#tokens?.refresh();
+      if (token === this.#settings.token) throw this.#tokens?.error ?? error;
+      return this.withToken(send);
     }
   }
 
@@ -186,8 +188,7 @@ export class Connection {
   /** Stores the sessions of detached brokers at their positions, and returns any error to report. */
   async #tryEachBroker(detached) {
     let mismatch = null;
-    const doubledMs = Math.min(2 * this.#connectDurationMs, CONNECT_TIMEOUT_MAX_MS);
-    const timeoutMs = Math.max(doubledMs, CONNECT_TIMEOUT_MIN_MS);
+    const timeoutMs = connectTimeoutMs(this.#connectDurationMs);
     for (let remaining = this.brokers.length; remaining > 0 && !this.#isClosed; remaining--) {
       const settings = this.#settings;
       const startedAt = performance.now();

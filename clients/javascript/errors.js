@@ -32,6 +32,9 @@ export class ApplicationError extends Error {
 
 export const closedError = () => new QueenError("closed", "the client or service is closed");
 
+export const handlerError = (name, text, cause) =>
+  new QueenError("handler_error", `the handler of "${name}" failed: ${text}`, { cause });
+
 export const tooLargeError = (what, maxBytes) =>
   new QueenError("body_too_large", `the ${what} exceeds the broker's limit of ${maxBytes} bytes`, {
     status: 413,

@@ -172,6 +172,7 @@ export type PopOptions = GroupOptions & { partition?: string; batch?: number; wa
 export type AckOptions = GroupOptions & { status?: "completed" | "failed" | "retry" };
 /** At most `concurrency` handlers run at once. Each `group` receives every message. `signal` closes the worker. */
 export type WorkOptions = { concurrency: number; group?: string; signal?: AbortSignal };
+export type DurableWorkOptions = WorkOptions & { leaseMs?: number };
 /** `close` finishes the running jobs, and returns the others without spending a retry. */
 export type Worker = Service;
 
@@ -193,8 +194,8 @@ export class Transaction {
   cancelTimer(queue: string, key: string): void;
 }
 
-export class EphemeralJob<T = unknown> {
-  constructor(payload: T, fields?: Partial<Omit<EphemeralJob, "payload">>);
+/** A plain object, which a test can write as a literal. */
+export interface EphemeralJob<T = unknown> {
   readonly payload: T;
   readonly partition: string;
   /** The idempotency key of a durable message, or the id of an ephemeral one. */
@@ -350,18 +351,9 @@ export class Client {
    * When the handler returns, its writes and the ack are one commit. If it throws, the job is retried, and then
    * dead-lettered. The lease (default: 30000) is extended while the handler runs.
    */
-  work<T>(
-    queue: string,
-    handler: (job: Job<T>) => unknown,
-    options: WorkOptions & { leaseMs?: number },
-  ): Promise<Worker>;
+  work<T = unknown>(queue: string, handler: (job: Job<T>) => unknown, options: DurableWorkOptions): Promise<Worker>;
   /** Calls any other route, such as `/api/v1/dlq`. Returns its JSON or text, or null for an empty response. */
-  http<T = unknown>(
-    method: string,
-    path: string,
-    body?: unknown,
-    options?: CallOptions & { query?: Fields },
-  ): Promise<T>;
+  http<T>(method: string, path: string, body?: unknown, options?: CallOptions & { query?: Fields }): Promise<T>;
   /**
    * Waits for SIGTERM or SIGINT, and then closes the client with `options`. Resolves once the client
    * is closed, also by `close`, which is the only way in a browser. While it closes, SIGTERM is ignored,

@@ -2,18 +2,23 @@
 
 import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 import { randomBytes } from "node:crypto";
+import { setMaxListeners } from "node:events";
 import { readFileSync } from "node:fs";
 import { constants } from "node:os";
 import { json } from "node:stream/consumers";
+import { callbackify, promisify } from "node:util";
 import WebSocket from "ws";
-import { createFetch } from "./fetch.js";
+import { connectTimeoutMs } from "./connection.js";
 import { platform } from "./platform.js";
-import { selectProxy, tcpOptions, tunnel } from "./proxy.js";
+import { selectProxy, tunnel } from "./proxy.js";
 
 export * from "./client.js";
 
 // A launcher such as `npm start` forwards a signal that its child has also received, within this time.
 const FORWARDING_DELAY_MAX_MS = 500;
+
+/** Node.js abandons an address when it tries the next, so that delay must grow with the timeout. */
+const tcpOptions = (timeoutMs) => ({ autoSelectFamily: true, autoSelectFamilyAttemptTimeout: timeoutMs >> 3 });
 
 /** Adds what a browser hides: the progress of a large message, and why a handshake failed. */
 class Socket extends WebSocket {
@@ -36,6 +41,34 @@ class Socket extends WebSocket {
   get bytesRead() {
     return this.#stream?.bytesRead;
   }
+}
+
+/** `signal` closes the connections. The `cause` of a failure to connect has `isUnsent`. */
+async function createFetch(tls, signal) {
+  setMaxListeners(0, signal);
+  // The global `fetch` takes no TLS options or proxy. This package implements it.
+  const { Agent, buildConnector, fetch } = await import("undici");
+  const failedAfterMs = new Map();
+
+  async function connect(target) {
+    // The agent reconnects after an aborted request, and that socket would keep the process running.
+    signal.throwIfAborted();
+    const [startedAt, timeout] = [performance.now(), connectTimeoutMs(failedAfterMs.get(target.host) ?? 0)];
+    const tcp = { ...tcpOptions(timeout), signal };
+    const proxy = selectProxy(target);
+    const address = { host: target.hostname, port: target.port || (target.protocol === "http:" ? 80 : 443) };
+    try {
+      const httpSocket = proxy && (await promisify(tunnel(proxy, false, tcp, timeout))(address));
+      if (proxy && target.protocol === "http:") return httpSocket;
+      return await promisify(buildConnector({ ...tcp, ...tls, timeout }))({ ...target, servername: null, httpSocket });
+    } catch (error) {
+      failedAfterMs.set(target.host, performance.now() - startedAt);
+      throw Object.assign(error, { isUnsent: true });
+    }
+  }
+
+  const dispatcher = new Agent({ connect: callbackify(connect), headersTimeout: 0 });
+  return (url, options) => fetch(url, { ...options, dispatcher });
 }
 
 function onStopSignal(stop) {

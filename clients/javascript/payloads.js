@@ -69,7 +69,7 @@ export function checkReceived(value = null) {
   if (Array.isArray(value)) for (const item of value) checkReceived(item);
   else if (typeof value === "object") for (const key in value) checkReceived(value[key]);
   if (value !== Infinity && value !== -Infinity) return value;
-  throw new TypeError("received a number that is too large for JavaScript; send it as a string");
+  throw new TypeError("invalid payload: a number is too large for JavaScript; send it as a string");
 }
 
 function hasLargeNumber(value) {

@@ -47,9 +47,6 @@ export function selectProxy({ protocol, hostname }) {
   throw new TypeError(`${variable} must be an http:// or https:// proxy; ${remedy}`);
 }
 
-/** Node.js abandons an address when it tries the next, so that delay must grow with the timeout. */
-export const tcpOptions = (timeoutMs) => ({ autoSelectFamily: true, autoSelectFamilyAttemptTimeout: timeoutMs >> 3 });
-
 /** Returns a `createConnection` for `http.request`. `tcp` has the options of `net.connect`. */
 export function tunnel(proxy, isSecure, tcp, timeoutMs) {
   return (options, callback) => {

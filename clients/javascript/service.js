@@ -2,7 +2,7 @@
 
 import { HandlerScope } from "./calls.js";
 import { Consumer, SessionMember } from "./consumers.js";
-import { ApplicationError, QueenError, closedError } from "./errors.js";
+import { ApplicationError, QueenError, closedError, handlerError } from "./errors.js";
 import { CALL, CANCEL, CREDIT, EMPTY_BODY, END, ERROR, FAILURE, REPLY } from "./frames.js";
 import { decodeHeaders, decodePayload, encodeBody } from "./payloads.js";
 import { platform, randomId } from "./platform.js";
@@ -233,10 +233,9 @@ export class Service extends Consumer {
       cause = error;
     }
     const message = describe(cause);
-    const text = `the handler of "${this.fields.queue}" failed: ${message}`;
     // A request with the inherited deadline can time out just before the handler is cancelled.
     const hasTimedOut = Date.now() >= job.deadline && cause instanceof QueenError;
-    if (!hasTimedOut) this.connection.report(new QueenError("handler_error", text, { cause }));
+    if (!hasTimedOut) this.connection.report(handlerError(this.fields.queue, message, cause));
     this.#finish(job, ERROR, "", errorBody(message));
   }
 

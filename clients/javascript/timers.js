@@ -8,21 +8,20 @@ const EXPIRY_INTERVAL_MS = 10;
 
 export const clampMs = (ms) => (ms > 0 ? Math.ceil(Math.min(ms, DURATION_MAX_MS)) : 0);
 
-/** Waits for `promise`, but no longer than `timeoutMs`. Rejects if `signal` is aborted. */
-export function within(timeoutMs, promise, signal) {
+/** Waits for `promise`, but no longer than `timeoutMs`. Rejects if one of the `signals` is aborted. */
+export function within(timeoutMs, promise, signals = []) {
   let timer, onAbort;
-  const limit = new Promise((resolve, reject) => {
-    signal?.throwIfAborted();
-    signal?.addEventListener("abort", (onAbort = () => reject(signal.reason)));
-    timer = setTimeout(resolve, clampMs(timeoutMs));
-  });
-  return Promise.race([promise, limit]).finally(() => {
+  const limit = new Promise((resolve) => (timer = setTimeout(resolve, clampMs(timeoutMs))));
+  const aborted = new Promise((_, reject) => (onAbort = ({ target }) => reject(target.reason)));
+  for (const signal of signals) signal?.addEventListener("abort", onAbort);
+  for (const target of signals) if (target?.aborted) onAbort({ target });
+  return Promise.race([promise, limit, aborted]).finally(() => {
     clearTimeout(timer);
-    signal?.removeEventListener("abort", onAbort);
+    for (const signal of signals) signal?.removeEventListener("abort", onAbort);
   });
 }
 
-export const sleep = (ms, signal) => within(ms, new Promise(() => {}), signal);
+export const sleep = (ms, signals) => within(ms, new Promise(() => {}), signals);
 
 /** Delays that start at zero, and grow for as long as attempts follow each other closely. */
 export class Backoff {

@@ -40,10 +40,6 @@ export class TokenSource {
     return !this.#refreshing && Date.now() >= this.#dueAt;
   }
 
-  get isChanging() {
-    return this.isDue || this.#refreshing !== null;
-  }
-
   /** Resolves when the callback, if it is due or running, has ended. Never rejects. */
   async refresh() {
     if (this.isDue) this.#refreshing = this.#fetch().then(() => (this.#refreshing = null));

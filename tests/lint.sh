@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Checks the formatting of the Python and JavaScript files and lints them, with Ruff and Biome.
+# Also compiles the TypeScript declarations.
 # With --fix, it first corrects what those can. Installs Ruff under target/.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -21,3 +22,4 @@ fi
 "$venv/bin/ruff" check
 "$venv/bin/ruff" format --check
 "${biome[@]}"
+npx --yes --package typescript@7.1.2 tsc --noEmit --strict --target es2022 --module preserve tests/clients/queues/types.ts

@@ -69,6 +69,17 @@ CLOSE_IN_HANDLER = """async () => {
   return client.request("once", null, { timeoutMs: 60_000 });
 }"""
 
+JOBS = """async () => {
+  const options = { timeoutMs: 60_000 };
+  const reminder = Promise.withResolvers();
+  const remind = (job) => job.schedule("reminders", job.payload, { key: job.key, delayMs: 0 });
+  await client.work("payments", remind, { concurrency: 1 });
+  await client.work("reminders", (job) => reminder.resolve(job.payload), { concurrency: 1 });
+  await client.push("payments", "é", options);
+  setTimeout(reminder.resolve, options.timeoutMs);
+  return [await reminder.promise, await client.ephemeral.depth("absent", options).catch((error) => error.code)];
+}"""
+
 SUBSCRIBE = """async () => {
   window.subscription = await client.subscribe("news", { label: "ada" });
   await client.publish("news", { title: "hello" }, { timeoutMs: 60_000 });
@@ -171,6 +182,7 @@ def check_allowed_origin():
     assert page.evaluate(CANCEL) == ["AbortError", "cancelled", "é"]
     assert page.evaluate(ABORT_SUBSCRIPTION) == [{"done": True}, "1970-01-01T00:00:00.000Z"]
     assert page.evaluate(CLOSE_IN_HANDLER) == "closed"
+    assert page.evaluate(JOBS) == ["é", "ephemeral_queue_not_found"]
     assert page.evaluate(SUBSCRIBE) == {"title": "hello"}
     assert page.evaluate(LABELS) == ["ada"]
     page.evaluate("subscription.close()")

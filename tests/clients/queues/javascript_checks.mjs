@@ -1,0 +1,144 @@
+// Checks the behavior of queues that is specific to JavaScript. Arguments: URL HTTPS_URL CERTIFICATE NAME.
+
+import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
+import { getEventListeners, once } from "node:events";
+import { readFileSync } from "node:fs";
+import { createServer } from "node:http";
+import { connect } from "node:net";
+import { pipeline } from "node:stream";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Client, Job } from "../../../clients/javascript/index.js";
+
+const [url, secureUrl, certificate, prefix] = process.argv.slice(2);
+const LONG = { timeoutMs: 600_000 };
+
+async function until(condition) {
+  while (!(await condition())) await sleep(5);
+}
+
+async function listen(server) {
+  await once(server.listen(0, "127.0.0.1").unref(), "listening");
+  return `127.0.0.1:${server.address().port}`;
+}
+
+const checks = {
+  async requestsUseTheTlsOptionsAndTheProxy(_client, queue) {
+    const tunnels = new Set();
+    const proxy = createServer().on("connect", ({ url: target, headers }, socket) => {
+      assert.equal(headers["proxy-authorization"], `Basic ${btoa("ada:p@ss")}`);
+      tunnels.add(target);
+      socket.write("HTTP/1.1 200 OK\r\n\r\n");
+      pipeline(socket, connect(target.split(":")[1], "127.0.0.1"), socket, () => {});
+    });
+    const tls = { ca: readFileSync(certificate), servername: "queen.test" };
+    for (const variable of [`ada:p%40ss@${await listen(proxy)}`, ""]) {
+      process.env.all_proxy = variable;
+      for (const target of [url, secureUrl]) {
+        const client = new Client(target, { tls });
+        await client.ephemeral.push(queue, 1, LONG);
+        await client.close();
+        assert.equal(tunnels.delete(new URL(target).host), Boolean(variable));
+      }
+    }
+  },
+
+  async rejectedTokenIsReplacedOnceForAllRequests() {
+    let [issued, valid] = [0, 1];
+    const server = createServer(({ headers }, response) => {
+      response.writeHead(headers.authorization === `Bearer ${valid}` ? 200 : 401).end();
+    });
+    const client = new Client(`http://${await listen(server)}`, { token: () => sleep(1, String(++issued)) });
+    for (valid of [1, 2]) await Promise.all(Array.from({ length: 20 }, () => client.http("POST", "/", null, LONG)));
+    assert.equal(issued, 2);
+    await client.close();
+  },
+
+  async signalEndsARequestOrAWorkerAndKeepsNoListeners(client, queue) {
+    const controller = new AbortController();
+    const { signal } = controller;
+    await client.push(queue, 1, { ...LONG, signal });
+    assert.deepEqual(getEventListeners(signal, "abort"), []);
+    await client.ephemeral.work(queue, () => {}, { concurrency: 1, signal });
+    const pop = client.ephemeral.pop(queue, { waitMs: 300_000, signal });
+    await until(async () => (await client.ephemeral.depth(queue, LONG)).waiting === 2);
+    controller.abort();
+    await assert.rejects(pop, { name: "AbortError" });
+    await assert.rejects(client.push(queue, 2, { signal }), { name: "AbortError" });
+    await until(async () => (await client.ephemeral.depth(queue, LONG)).waiting === 0);
+  },
+
+  async closeFinishesWritesAndEndsReads(client, queue) {
+    const pushed = client.push(queue, 1, LONG);
+    const popped = assert.rejects(client.ephemeral.pop(queue, { waitMs: 300_000 }), { code: "closed" });
+    await Promise.all([client.close(), pushed, popped]);
+    await assert.rejects(client.push(queue, 2), { code: "closed" });
+  },
+
+  async handlerHasAnEmptyContextAndCanCloseItsWorker(client, queue) {
+    const storage = new AsyncLocalStorage();
+    let ended;
+    async function handler(job) {
+      const { close } = worker;
+      await sleep(1);
+      await close(LONG);
+      job.put(prefix, "store", storage.getStore() ?? "empty", { ttlMs: Infinity });
+      ended = job;
+    }
+    await client.push(queue, 1, LONG);
+    const worker = await storage.run("caller", () => client.work(queue, handler, { concurrency: 1 }));
+    await until(() => ended);
+    await worker.close(LONG);
+    assert.equal(await client.kv.get(prefix, "store", LONG), "empty");
+    assert.throws(() => ended.push(queue, 2), { code: "closed" });
+  },
+
+  async readDuringAPauseSpendsNoRetry(operator, queue) {
+    const codes = [];
+    const client = new Client(url, { onError: ({ code }) => codes.push(code) });
+    const setEnabled = (kvEnabled) => operator.http("POST", "/api/v1/system/kv-timers", { kvEnabled }, LONG);
+    await client.configure(queue, { retryLimit: 0 }, LONG);
+    await client.push(queue, 1, LONG);
+    await setEnabled(false);
+    let value;
+    await client.work(queue, async () => (value = (await client.kv.get(prefix, "absent")) ?? 1), { concurrency: 1 });
+    await until(() => codes.includes("kv_disabled") || codes.includes("handler_error"));
+    await setEnabled(true);
+    assert.ok(!codes.includes("handler_error"));
+    await until(() => value);
+    await client.close();
+  },
+
+  async writesAreCopiedAndInvalidArgumentsAreRejected(client, queue) {
+    const [job, payload] = [new Job(null), { at: new Date(0) }];
+    job.push(queue, payload);
+    payload.at = null;
+    assert.deepEqual(job.writes, [{ op: "push", queue, payload: { at: "1970-01-01T00:00:00.000Z" } }]);
+    const attempts = [
+      client.push(queue, new Uint8Array(1)),
+      client.push(queue, 1, { ttl: 1 }),
+      client.pushMany(queue, [1]),
+      client.kv.put(prefix, "key", 1),
+      client.commit(job),
+      client.work(queue, () => {}),
+      client.work("..", () => {}, { concurrency: 1 }),
+      client.ephemeral.delete(".."),
+      client.http("GET", "@other.example/"),
+      client.http("GET", "/health", { query: {} }),
+    ];
+    await Promise.all(attempts.map((attempt) => assert.rejects(attempt, TypeError)));
+  },
+
+  async keyWithAnUndecodableValueCanBeDeleted(client) {
+    await fetch(`${url}/api/v1/kv/${prefix}/large`, { method: "PUT", body: `{"value":${2n ** 60n},"forever":true}` });
+    await assert.rejects(client.kv.get(prefix, "large", LONG), TypeError);
+    assert.equal(await client.kv.putIfAbsent(prefix, "large", 1, { ...LONG, ttlMs: 1000 }), false);
+    assert.equal(await client.kv.delete(prefix, "large", LONG), true);
+  },
+};
+
+// Most of these clients are never closed, which must not keep the process running.
+for (const [name, check] of Object.entries(checks)) {
+  const onError = (error) => error.code === "handler_error" && console.error(error);
+  await check(new Client(url, { onError }), `${prefix}.${name}`);
+}

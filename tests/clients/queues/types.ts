@@ -1,0 +1,35 @@
+// tests/lint.sh compiles this against the declarations of the JavaScript library. It is not run.
+
+import { Client, type EphemeralJob, Job, Transaction } from "../../../clients/javascript/index.js";
+
+type Order = { total: number };
+
+const client = new Client();
+
+async function pay(job: Job<Order>) {
+  const order = await client.kv.get<Order>("orders", job.partition, { signal: job.signal });
+  job.once("paid", job.key, { ttlMs: Infinity });
+  job.put("orders", job.partition, { total: (order?.total ?? 0) + job.payload.total }, { ttlMs: 1000 });
+  job.schedule("reminders", null, { key: job.partition, delayMs: 1000 });
+}
+
+const worker = await client.work("payments", pay, { concurrency: 8, leaseMs: 5000 });
+await worker.close({ timeoutMs: 1000 });
+
+const job = new Job({ total: 1 }, { partition: "ada" });
+await pay(job);
+job.writes[0].op satisfies string;
+(await client.commit(new Transaction())) satisfies boolean;
+(await client.pushMany("payments", [{ payload: 1, key: "first" }]))[0].status satisfies string;
+(await client.http<{ total: number }>("GET", "/api/v1/dlq", null, { query: { limit: 1 } })).total satisfies number;
+await client.ephemeral.ack("clicks", await client.ephemeral.pop<Order>("clicks", { waitMs: 1000 }));
+await client.ephemeral.work("clicks", (job: EphemeralJob<Order>) => job.payload.total, { concurrency: 1 });
+
+// @ts-expect-error: The concurrency is required.
+await client.work("payments", pay, {});
+// @ts-expect-error: A key needs a lifetime.
+await client.kv.put("orders", "ada", 1, {});
+// @ts-expect-error: An ephemeral job has no writes.
+await client.ephemeral.work("clicks", pay, { concurrency: 1 });
+// @ts-expect-error: The payload is not an order.
+await pay(new Job("text"));

@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 
 from ._calls import BroadcastRequest, Call, MembersPage, Publish, request_body
 from ._connection import Connection
+from ._handler import check_concurrency
 from ._members import CLOSE_TIMEOUT_S, Message, Subscription
 from ._presence import Member, MemberEvent, MemberWatch, member_of
 from ._protocol import (
@@ -260,14 +261,7 @@ class Client(DurableQueues):
         `label` is a JSON value of up to 1,024 bytes, which `members` lists.
         Waits while no broker is reachable; use `asyncio.wait_for` to limit that.
         """
-        if concurrency is None:  # Python's own error for a missing argument would not say how to choose it.
-            raise TypeError(
-                "concurrency is required: set it to the number of handlers that can really run at once "
-                "(such as the size of a database pool, or 1 for CPU-bound work), "
-                "so that further calls wait at the broker, where they can be shed"
-            )
-        if concurrency < 1:
-            raise ValueError("concurrency must be at least 1")
+        check_concurrency(concurrency)
         worker = Service(
             self._connection(),
             service,

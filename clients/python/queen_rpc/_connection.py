@@ -34,8 +34,9 @@ def release_inherited_connections():
         connection.closed_error = QueenError("closed", "use a new event loop after a fork")
         for session in connection.sessions:
             session.release_socket()
-        for socket in connection.http.pool.sockets if connection.http.pool else ():
-            release_descriptor(socket)
+        if connection.http.pool:
+            for socket in connection.http.pool.sockets:
+                release_descriptor(socket)
 
 
 if hasattr(os, "register_at_fork"):

@@ -21,6 +21,17 @@ else:
     signature = inspect.signature
 
 
+def check_concurrency(concurrency):
+    if concurrency is None:  # Python's own error for a missing argument would not say how to choose it.
+        raise TypeError(
+            "concurrency is required: set it to the number of handlers that can really run at once "
+            "(such as the size of a database pool, or 1 for CPU-bound work), "
+            "so that further calls or jobs wait at the broker, where calls can be shed"
+        )
+    if concurrency < 1:
+        raise ValueError("concurrency must be at least 1")
+
+
 def takes_context(handler):
     def accepts(count, **options):
         try:

@@ -55,7 +55,7 @@ class Request:
     def __init__(self, method, path, body=None, *, query=None, is_idempotent=False, wait=0):
         if wait > 0:
             query = query | {"wait": True, "timeout": max(milliseconds(clamp(wait)), 1)}
-        fields = present(**query or {}).items()
+        fields = present(**(query or {})).items()
         query = urlencode({name: str(value).lower() if isinstance(value, bool) else value for name, value in fields})
         self.method = method
         self.target = f"{path}{'&' if '?' in path else '?'}{query}" if query else path
@@ -100,7 +100,9 @@ class Http:
 
     async def attempt(self, request, deadline=inf):
         """Sends the request once, or again at once if a rejected token can be replaced."""
-        tokens, url, token = self.connection.tokens, self.urls[0], None
+        tokens = self.connection.tokens
+        url = self.urls[0]
+        token = None
         try:
             token = await self.token(deadline)
             result = result_of(*await self.exchange(url, request, token, deadline))

@@ -38,7 +38,8 @@ class Pool:
         self.detach_at_exit = weakref.finalize(self, self.session.detach)
 
     def new_socket(self, address):
-        self.sockets.add(created := socket.socket(*address[:3]))
+        created = socket.socket(*address[:3])
+        self.sockets.add(created)
         return created
 
     async def exchange(self, url, request, headers, connect_timeout, timeout):

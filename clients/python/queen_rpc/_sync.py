@@ -5,11 +5,11 @@ import asyncio
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Sequence
-from functools import partial, wraps
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from functools import wraps
 from importlib import import_module
 from inspect import isasyncgenfunction, iscoroutinefunction
-from typing import Any
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import queen_rpc
 
@@ -17,10 +17,13 @@ from ._calls import TIMEOUT_S, effective_timeout
 from ._loop_thread import END, FORKED, LoopThread, next_item
 from ._members import CLOSE_TIMEOUT_S
 from ._protocol import GapError, QueenError, log
-from ._queues import DurableQueues
+from ._queues import DurableQueues, EphemeralQueues, KeyValueStore
 from ._signals import stop_signals
 from ._streams import STREAM_TIMEOUT_S
 from ._timers import BACKOFF_MAX_S
+
+Parameters = ParamSpec("Parameters")
+Result = TypeVar("Result")
 
 open_clients = set()
 # Collecting an inherited event loop would change the parent's, because they share a selector.
@@ -42,7 +45,9 @@ def countdown(timeout):
     return lambda: None if timeout is None else timeout - (time.monotonic() - started)
 
 
-def blocking(method) -> Callable[..., Any]:
+def blocking(
+    method: Callable[Concatenate[Any, Parameters], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[Any, Parameters], Result]:
     """Returns the blocking form of a method that sends an HTTP request."""
 
     @wraps(method)
@@ -54,6 +59,19 @@ def blocking(method) -> Callable[..., Any]:
     return call
 
 
+def blocking_work(
+    method: Callable[Concatenate[Any, Parameters], Any],
+) -> Callable[Concatenate[Any, Parameters], "SyncService"]:
+    """Returns the blocking form of `work`, which runs a plain function in a thread."""
+
+    @wraps(method)
+    def work(self, queue, handler, **options):
+        options.setdefault("blocking", not iscoroutinefunction(handler))
+        return SyncService(self._loop, self._loop.run(method(self._client, queue, handler, **options)))
+
+    return work
+
+
 class SyncClient:
     """A Client whose methods block. It has the same arguments, results and errors.
 
@@ -62,6 +80,7 @@ class SyncClient:
     and watches stay in the parent, and raise "closed" in the child.
 
     Connection callbacks and async handlers run in the client's own thread, and must not use it.
+    Other handlers run in threads of their own, so they may block.
     A method with a timeout returns within 0.1 s of it, even if that thread is blocked.
     """
 
@@ -70,8 +89,8 @@ class SyncClient:
         self._loop = LoopThread()
         self._listeners = set()
         self._feeds = set()  # The subscriptions and watches that the application reads.
-        self.kv = SyncRoutes(self, self._client.kv)
-        self.ephemeral = SyncRoutes(self, self._client.ephemeral)
+        self.kv = SyncKeyValueStore(self, self._client.kv)
+        self.ephemeral = SyncEphemeralQueues(self, self._client.ephemeral)
         open_clients.add(self)
 
     push = blocking(DurableQueues.push)
@@ -81,12 +100,7 @@ class SyncClient:
     cancel_timer = blocking(DurableQueues.cancel_timer)
     commit = blocking(DurableQueues.commit)
     http = blocking(DurableQueues.http)
-
-    def work(self, queue: str, handler: Callable[..., Any], *, concurrency: int, **options: Any) -> "SyncService":
-        """See `Client.work`. A plain function runs in a thread, so it may block."""
-        options.setdefault("blocking", not iscoroutinefunction(handler))
-        worker = self._loop.run(self._client.work(queue, handler, concurrency=concurrency, **options))
-        return SyncService(self._loop, worker)
+    work = blocking_work(DurableQueues.work)
 
     def set_token(self, token: str) -> None:
         """See `Client.set_token`."""
@@ -214,17 +228,37 @@ class SyncService:
 
 
 class SyncRoutes:
-    """The methods of `Client.kv` or `Client.ephemeral`, in blocking form."""
-
     def __init__(self, owner, routes):
         self._owner = owner
         self._client = routes
 
-    def __getattr__(self, name: str) -> Any:
-        if name == "_loop":  # A fork replaces it.
-            return self._owner._loop
-        method = getattr(type(self._client), name)
-        return partial(SyncClient.work if name == "work" else blocking(method), self)
+    @property
+    def _loop(self):
+        return self._owner._loop  # A fork replaces it.
+
+
+class SyncKeyValueStore(SyncRoutes):
+    """The methods of `Client.kv`, in blocking form."""
+
+    get = blocking(KeyValueStore.get)
+    put = blocking(KeyValueStore.put)
+    put_if_absent = blocking(KeyValueStore.put_if_absent)
+    delete = blocking(KeyValueStore.delete)
+
+
+class SyncEphemeralQueues(SyncRoutes):
+    """The methods of `Client.ephemeral`, in blocking form."""
+
+    push = blocking(EphemeralQueues.push)
+    push_many = blocking(EphemeralQueues.push_many)
+    pop = blocking(EphemeralQueues.pop)
+    ack = blocking(EphemeralQueues.ack)
+    configure = blocking(EphemeralQueues.configure)
+    reset = blocking(EphemeralQueues.reset)
+    delete = blocking(EphemeralQueues.delete)
+    queues = blocking(EphemeralQueues.queues)
+    depth = blocking(EphemeralQueues.depth)
+    work = blocking_work(EphemeralQueues.work)
 
 
 class Feed:

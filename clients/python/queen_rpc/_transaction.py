@@ -23,7 +23,15 @@ class Transaction:
         self.writes: list[dict[str, Any]] = []
         self._is_closed = False
 
-    def push(self, queue: str, payload: Any, *, partition=None, key=None, ttl=None) -> None:
+    def push(
+        self,
+        queue: str,
+        payload: Any,
+        *,
+        partition: str | None = None,
+        key: str | None = None,
+        ttl: float | None = None,
+    ) -> None:
         """If `key` is a duplicate, the transaction fails with "duplicate"."""
         self._add(op="push", queue=queue, payload=payload, **present(partition=partition, key=key, ttl=ttl))
 
@@ -45,7 +53,16 @@ class Transaction:
         """Adds a KV operation in the form of the HTTP API, such as an `incr` or a write with `expect`."""
         self._add(op="kv", operation=operation)
 
-    def schedule(self, queue: str, payload: Any = None, *, key: str, delay: float, partition=None, ttl=None) -> None:
+    def schedule(
+        self,
+        queue: str,
+        payload: Any = None,
+        *,
+        key: str,
+        delay: float,
+        partition: str | None = None,
+        ttl: float | None = None,
+    ) -> None:
         options = present(partition=partition, ttl=ttl)
         self._add(op="schedule", queue=queue, payload=payload, key=key, delay=delay, **options)
 
@@ -124,10 +141,10 @@ class Commit(Request):
                     timers.append(schedule_operation(**fields))
                 case {"op": "cancel_timer"}:
                     timers.append({"op": "cancel", "queue": write["queue"], "timerKey": write["key"]})
-                case _:
+                case {"op": "kv"}:
                     kv.append(write["operation"])
         self.marker_indexes = range(len(operations), len(operations) + len(markers))
-        body = present(operations=operations, kv=markers + kv or None, timers=timers or None)
+        body = present(operations=operations, kv=(markers + kv) or None, timers=timers or None)
         super().__init__("POST", f"{API}/transaction", body, is_idempotent=bool(ack or markers))
 
     def is_applied(self, response):

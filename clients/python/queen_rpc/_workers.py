@@ -13,7 +13,7 @@ from itertools import groupby
 from math import ceil, inf
 from time import monotonic
 
-from ._handler import JobHandler, call_in_thread
+from ._handler import JobHandler, call_in_thread, check_concurrency
 from ._http import API, OUTAGE_CODES, Request, present, segment
 from ._members import CLOSE_TIMEOUT_S, Consumer
 from ._protocol import ApplicationError, QueenError, clamp, fail, log
@@ -56,21 +56,20 @@ class Worker(Consumer):
     # A subclass provides `_pop_request(slots, wait)` and `_dispatch(messages)`.
 
     def __init__(self, connection, queue, handler, concurrency, group, blocking):
-        if not isinstance(concurrency, int) or concurrency < 1:
-            raise ValueError("concurrency must be an integer of at least 1")
+        check_concurrency(concurrency)
         if blocking and iscoroutinefunction(handler):
             raise TypeError("a blocking handler must be a plain function")
         super().__init__(connection)
         self._queue = queue
         self._group = group
-        self._concurrency = concurrency
+        self._concurrency = int(concurrency)
         self._handler = JobHandler(handler)
         self._threads = ThreadPoolExecutor(concurrency, "queen_rpc") if blocking else None
         self._batches = set()  # Their tasks.
         self._running = set()  # The jobs whose handler has not ended.
         self._abandoned = connection.loop.create_future()  # Ends at the timeout of `close`.
         self._problems = {}  # The last problem of each request that is being repeated.
-        self._pop = self._pop_request(concurrency, FIRST_POLL_S)
+        self._pop = self._pop_request(self._concurrency, FIRST_POLL_S)
 
     async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
         """Stops taking jobs, finishes the running ones, and releases the others.
@@ -135,7 +134,8 @@ class Worker(Consumer):
             except QueenError as error:
                 log.warning("%r: cannot ack a job, which will run again: %s", self._queue, error)
 
-        self._batches.add(task := asyncio.create_task(run()))
+        task = asyncio.create_task(run())
+        self._batches.add(task)
         task.add_done_callback(self._batches.discard)
         return task
 
@@ -211,10 +211,12 @@ class EphemeralWorker(Worker):
     async def _run_job(self, message):
         job = EphemeralJob(message["payload"], partition=message["partition"], key=message["id"])
         job.attempt = message["attempts"]
-        status = "failed" if await self._handle(job) or job.cancelled else "completed"
+        failure = await self._handle(job)
+        status = "failed" if failure or job.cancelled else "completed"
         body = ephemeral_acks(self._queue, [message], self._group, status)
         request = Request("POST", f"{API}/ephemeral/ack", body, is_idempotent=True)
-        if (await self._send(request))["results"][0]["outcome"] == "unknown" and not request.may_have_run:
+        [result] = (await self._send(request))["results"]
+        if result["outcome"] == "unknown" and not request.may_have_run:
             log.warning("%r: lost the lease of job %s; raise the queue's leaseSeconds", self._queue, job.key)
 
 
@@ -238,7 +240,8 @@ class DurableWorker(Worker):
 
     async def _keep_lease(self, lease_id):
         """Returns when the lease is lost. Only the broker knows that, because leases can outlast an outage."""
-        path, is_held = f"{API}/lease/{lease_id}/extend", True
+        path = f"{API}/lease/{lease_id}/extend"
+        is_held = True
         with suppress(QueenError):  # The client is closing.
             while is_held:
                 await asyncio.sleep(self._lease_s / 3)
@@ -274,7 +277,9 @@ class DurableWorker(Worker):
         if response.get("reason") == "rejected_ack":
             log.warning(OUTCOME_UNKNOWN if commit.may_have_run else LEASE_LOST, self._queue, ack["transactionId"])
             return False
-        return commit.is_applied(response) or await self._commit([], ack)
+        if commit.is_applied(response):
+            return True
+        return await self._commit([], ack)  # Its once marker exists.
 
     async def _release(self, ack):
         """Returns a message and the rest of its batch to the queue, without spending a retry."""

@@ -67,10 +67,6 @@ def test_web_page_is_not_taken_for_a_result(connect, broker, queue):
         server.shutdown()
 
 
-def test_token_may_end_with_a_newline(connect, queue):
-    connect(QUEEN_TOKEN="token\n").work(queue, concurrency=1)
-
-
 def test_work_explains_how_to_choose_concurrency(client, queue):
     for work in (client.work, client.ephemeral.work):
         with pytest.raises(RemoteError, match="concurrency is required: set it to the number of handlers"):

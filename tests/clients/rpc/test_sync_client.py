@@ -36,8 +36,10 @@ def test_guide_shows_the_tested_files():
         assert (EXAMPLE / name).read_text() in guide
 
 
-def test_has_every_operation_of_client():
-    assert {name for name in dir(Client) if not name.startswith("_")} <= set(vars(SyncClient))
+def test_has_every_operation_of_client(client):
+    other = Client()
+    for blocking, asynchronous in (client, other), (client.kv, other.kv), (client.ephemeral, other.ephemeral):
+        assert {name for name in dir(asynchronous) if not name.startswith("_")} <= set(dir(blocking))
 
 
 def test_serve_requires_concurrency(client):

@@ -13,7 +13,7 @@ import { platform } from "./platform.js";
 import { Service, isInHandlerOf } from "./service.js";
 import { ephemeralQueues, keyValueStore } from "./stores.js";
 import { StreamRequest } from "./streams.js";
-import { Job, commit, encodePush, encodeTimer, toWrite } from "./transactions.js";
+import { Job, commit, encodePush, encodeTimer, pushOptions, timerOptions } from "./transactions.js";
 import { DurableWorker, EphemeralWorker } from "./workers.js";
 
 export { ApplicationError, GapError, QueenError } from "./errors.js";
@@ -165,7 +165,7 @@ export class Client {
 
   async pushMany(queue, messages, options) {
     if (!messages.every((message) => message?.payload !== undefined)) throw new TypeError("a message needs a payload");
-    const items = messages.map(({ payload, ...fields }) => encodePush(toWrite("push", queue, payload, fields)));
+    const items = messages.map(({ payload, ...fields }) => encodePush({ queue, payload, ...pushOptions(fields) }));
     return items.length ? this.#http.call("POST", "/api/v1/push", { body: { items }, canResend: true }, options) : [];
   }
 
@@ -174,21 +174,24 @@ export class Client {
   }
 
   async schedule(queue, payload, { timeoutMs, signal, ...options } = {}) {
-    const body = [encodeTimer(toWrite("schedule", queue, payload, options))];
-    return (await this.http("POST", "/api/v1/timers", body, { timeoutMs, signal })).results[0];
+    const body = [encodeTimer({ op: "schedule", queue, payload, ...timerOptions(options) })];
+    return (await this.#http.call("POST", "/api/v1/timers", { body }, { timeoutMs, signal })).results[0];
   }
 
   async cancelTimer(queue, key, options) {
     // Pauses and quotas do not apply to DELETE, but it cannot take every name.
-    const path = [queue, key].every(isSegment) && `/api/v1/timers/${segment(queue)}/${segment(key)}`;
-    if (path) return (await this.http("DELETE", path, null, options)).ok;
-    return (await this.http("POST", "/api/v1/timers", [{ op: "cancel", queue, timerKey: key }], options)).results[0].ok;
+    if (isSegment(queue) && isSegment(key)) {
+      return (await this.#http.call("DELETE", `/api/v1/timers/${segment(queue)}/${segment(key)}`, {}, options)).ok;
+    }
+    const body = [encodeTimer({ op: "cancelTimer", queue, key })];
+    return (await this.#http.call("POST", "/api/v1/timers", { body }, options)).results[0].ok;
   }
 
   async commit(transaction, options = {}) {
     checkOptions(options, CALL_OPTIONS);
     if (transaction instanceof Job) throw new TypeError("a job is committed when its handler returns");
-    return !transaction.writes.length || commit(this.#http, transaction.writes, [], options);
+    if (!transaction.writes.length) return true;
+    return commit(this.#http, transaction.writes, [], options);
   }
 
   work(queue, handler, options) {

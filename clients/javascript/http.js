@@ -6,6 +6,7 @@ import { parseJson, toJson } from "./payloads.js";
 import { platform } from "./platform.js";
 import { Backoff, clampMs, sleep, within } from "./timers.js";
 
+const TIMEOUT_MS = 10_000;
 // The first limit for a request that can be resent. It is short, to get past a frozen broker.
 const ATTEMPT_TIMEOUT_MS = 3000;
 const ATTEMPT_TIMEOUT_MAX_MS = 64_000;
@@ -31,7 +32,8 @@ function responseError(status, body) {
 }
 
 async function exchange(fetch, broker, { token, tenant }, { method, path, body }, signal) {
-  const headers = { "content-type": "application/json", ...(token && { authorization: `Bearer ${token}` }) };
+  const headers = { "content-type": "application/json" };
+  if (token) headers.authorization = `Bearer ${token}`;
   if (tenant) headers["x-queen-tenant"] = tenant;
   // A browser's cache would make equal long polls wait for each other.
   const options = { method, headers, body, signal, redirect: "manual", cache: "no-store" };
@@ -55,7 +57,9 @@ export class Http {
   #closed = new AbortController();
 
   constructor(connection, tls) {
-    Object.assign(this, { connection, tls, brokers: [...connection.brokers] });
+    this.connection = connection;
+    this.tls = tls;
+    this.brokers = [...connection.brokers]; // The first is in use.
   }
 
   /** Sends a `request` with the application's `options`, which may include those in `request.known`. */
@@ -88,12 +92,14 @@ export class Http {
   }
 
   async #repeat(request, { timeoutMs, waitMs, canResend, shouldRetry, history = {}, read }) {
-    const fetch = await (this.fetch ??= platform.createFetch(this.tls, this.#closed.signal));
-    const deadline = shouldRetry ? Infinity : performance.now() + (timeoutMs ?? 10_000) + clampMs(waitMs);
+    this.fetch ??= platform.createFetch(this.tls, this.#closed.signal);
+    const fetch = await this.fetch;
+    const deadline = shouldRetry ? Infinity : performance.now() + (timeoutMs ?? TIMEOUT_MS) + clampMs(waitMs);
     let attemptMs = canResend ? ATTEMPT_TIMEOUT_MS : Infinity;
     for (const backoff = new Backoff(); ; ) {
       for (const signal of request.signals) signal?.throwIfAborted();
-      const [broker, controller] = [this.brokers[0], new AbortController()];
+      const broker = this.brokers[0];
+      const controller = new AbortController();
       const attempt = (settings) => exchange(fetch, broker, settings, request, controller.signal);
       const limitMs = Math.min(attemptMs + clampMs(waitMs), deadline - performance.now());
       try {

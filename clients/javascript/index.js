@@ -53,14 +53,16 @@ async function createFetch(tls, signal) {
   async function connect(target) {
     // The agent reconnects after an aborted request, and that socket would keep the process running.
     signal.throwIfAborted();
-    const [startedAt, timeout] = [performance.now(), connectTimeoutMs(failedAfterMs.get(target.host) ?? 0)];
+    const startedAt = performance.now();
+    const timeout = connectTimeoutMs(failedAfterMs.get(target.host) ?? 0);
     const tcp = { ...tcpOptions(timeout), signal };
     const proxy = selectProxy(target);
     const address = { host: target.hostname, port: target.port || (target.protocol === "http:" ? 80 : 443) };
     try {
       const httpSocket = proxy && (await promisify(tunnel(proxy, false, tcp, timeout))(address));
       if (proxy && target.protocol === "http:") return httpSocket;
-      return await promisify(buildConnector({ ...tcp, ...tls, timeout }))({ ...target, servername: null, httpSocket });
+      const openSocket = promisify(buildConnector({ ...tcp, ...tls, timeout }));
+      return await openSocket({ ...target, servername: null, httpSocket });
     } catch (error) {
       failedAfterMs.set(target.host, performance.now() - startedAt);
       throw Object.assign(error, { isUnsent: true });

@@ -3,7 +3,7 @@
 import { segment } from "./http.js";
 import { BOOLEAN, COUNT, DURATION, STRING } from "./options.js";
 import { checkReceived } from "./payloads.js";
-import { encodeKv, encodeTtl, toWrite } from "./transactions.js";
+import { encodeKv, encodeTtl, keyOptions } from "./transactions.js";
 
 const POP_OPTIONS = { group: STRING, partition: STRING, batch: COUNT, autoAck: BOOLEAN, waitMs: DURATION };
 
@@ -11,7 +11,7 @@ export function keyValueStore(http) {
   const run = async (operation, options, request) =>
     (await http.call("POST", "/api/v1/kv", { body: [operation], ...request }, options)).results[0];
   const put = async (op, namespace, key, value, { ttlMs, ...options } = {}) =>
-    run(encodeKv(toWrite(op, namespace, key, value, { ttlMs })), options);
+    run(encodeKv({ op, namespace, key, value, ...keyOptions({ ttlMs }) }), options);
   return {
     async get(ns, key, options) {
       const { found, value } = await run({ op: "get", ns, key }, options, { canResend: true, read: { ns, key } });
@@ -26,7 +26,8 @@ export function keyValueStore(http) {
 export function ephemeralQueues(http, work) {
   const call = (method, route, request, options) => http.call(method, `/api/v1/ephemeral/${route}`, request, options);
   function get(route, known, options, queue) {
-    const query = { ...options, queue, waitMs: null, timeoutMs: null, signal: null };
+    const { waitMs, timeoutMs, signal, ...parameters } = options ?? {};
+    const query = { ...parameters, queue };
     return call("GET", route, { known, query, canResend: route !== "pop" }, options);
   }
   async function pushMany(queue, payloads, options = {}) {

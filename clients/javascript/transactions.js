@@ -5,46 +5,39 @@ import { DURATION, STRING, checkOptions } from "./options.js";
 import { toJson } from "./payloads.js";
 import { randomId } from "./platform.js";
 
-const LIFETIME = { ttlMs: DURATION };
-const MESSAGE = { partition: STRING, key: STRING, ttlMs: DURATION };
-/** The parameters and options of each method of a `Transaction`. */
-const WRITES = {
-  push: { parameters: ["queue", "payload"], known: MESSAGE },
-  put: { parameters: ["namespace", "key", "value"], known: LIFETIME },
-  putIfAbsent: { parameters: ["namespace", "key", "value"], known: LIFETIME },
-  delete: { parameters: ["namespace", "key"] },
-  once: { parameters: ["namespace", "key"], known: LIFETIME },
-  kv: { parameters: ["operation"] },
-  schedule: { parameters: ["queue", "payload"], known: { ...MESSAGE, delayMs: DURATION } },
-  cancelTimer: { parameters: ["queue", "key"] },
-};
+const PUSH_OPTIONS = { partition: STRING, key: STRING, ttlMs: DURATION };
+const TIMER_OPTIONS = { ...PUSH_OPTIONS, delayMs: DURATION };
 
-/** Returns a copy of the arguments and options by name. The broker checks their values. */
-export function toWrite(op, ...args) {
-  const { parameters, known = {} } = WRITES[op];
-  const options = args[parameters.length] ?? {};
-  checkOptions(options, known);
-  if (known === LIFETIME && options.ttlMs === undefined) throw new TypeError("ttlMs is required, and may be Infinity");
-  const fields = parameters.map((name, index) => [name, args[index] ?? null]);
-  const given = Object.entries(options).filter(([, value]) => value !== null && value !== Infinity);
-  return JSON.parse(toJson({ op, ...Object.fromEntries([...fields, ...given]) }));
+/** Checks the types of the options, and returns those that are set. The broker checks their values. */
+function given(options, known) {
+  checkOptions(options ?? {}, known);
+  return Object.fromEntries(Object.entries(options ?? {}).filter(([, value]) => value !== null && value !== Infinity));
+}
+
+export const pushOptions = (options) => given(options, PUSH_OPTIONS);
+export const timerOptions = (options) => given(options, TIMER_OPTIONS);
+
+export function keyOptions(options) {
+  if (options?.ttlMs !== undefined) return given(options, { ttlMs: DURATION });
+  throw new TypeError("the option ttlMs is required; use Infinity for a key that never expires");
 }
 
 export const encodeTtl = (ms) => ((ms ?? Infinity) === Infinity ? undefined : Math.ceil(ms));
 
-export function encodePush({ queue, payload, partition, key = randomId(), ttlMs }) {
+export function encodePush({ queue, payload = null, partition, key = randomId(), ttlMs }) {
   return { queue, payload, partition, transactionId: key, ttlMs: encodeTtl(ttlMs) };
 }
 
-export function encodeKv({ op, namespace: ns, key, value, ttlMs, operation }) {
-  if (WRITES[op].known !== LIFETIME) return operation ?? { op, ns, key };
+export function encodeKv({ op, namespace: ns, key, value = null, ttlMs, operation }) {
+  if (op === "kv") return operation;
+  if (op === "delete") return { op, ns, key };
   const lifetime = ttlMs === undefined ? { forever: true } : { ttlSeconds: Math.ceil(ttlMs / 1000) };
   if (op !== "once") return { op, ns, key, value, ...lifetime };
   // The value shows whether an existing marker is from an earlier attempt of the same commit.
   return { op: "putIfAbsent", ns, key, value: randomId(), required: true, ...lifetime };
 }
 
-export function encodeTimer({ op, queue, payload, key: timerKey, delayMs, partition, ttlMs }) {
+export function encodeTimer({ op, queue, payload = null, key: timerKey, delayMs, partition, ttlMs }) {
   if (op === "cancelTimer") return { op: "cancel", queue, timerKey };
   const bytes = new TextEncoder().encode(toJson(payload));
   const base64 = btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
@@ -61,20 +54,52 @@ export async function commit(http, writes, acks, options) {
   const body = { operations, kv, timers: select("schedule", "cancelTimer").map(encodeTimer) };
   const result = await http.send("POST", "/api/v1/transaction", { body, canResend: markers.length > 0, ...options });
   if (result.success) return true;
+  // `failedIndex` counts the acks and the pushed items before the KV operations.
   const marker = result.reason === "kv_precondition" && markers[result.failedIndex - acks.length - items.length];
   if (marker) return result.value === marker.value;
   throw new QueenError(result.reason, result.error);
 }
 
 export class Transaction {
+  /** A worker freezes those of a job when its handler ends. */
   writes = [];
-}
 
-for (const op in WRITES) {
-  Transaction.prototype[op] = function (...args) {
+  push(queue, payload, options) {
+    this.#add({ op: "push", queue, payload, ...pushOptions(options) });
+  }
+
+  put(namespace, key, value, options) {
+    this.#add({ op: "put", namespace, key, value, ...keyOptions(options) });
+  }
+
+  putIfAbsent(namespace, key, value, options) {
+    this.#add({ op: "putIfAbsent", namespace, key, value, ...keyOptions(options) });
+  }
+
+  delete(namespace, key) {
+    this.#add({ op: "delete", namespace, key });
+  }
+
+  once(namespace, key, options) {
+    this.#add({ op: "once", namespace, key, ...keyOptions(options) });
+  }
+
+  kv(operation) {
+    this.#add({ op: "kv", operation });
+  }
+
+  schedule(queue, payload, options) {
+    this.#add({ op: "schedule", queue, payload, ...timerOptions(options) });
+  }
+
+  cancelTimer(queue, key) {
+    this.#add({ op: "cancelTimer", queue, key });
+  }
+
+  #add(write) {
     if (Object.isFrozen(this.writes)) throw new QueenError("closed", "write to a job before its handler returns");
-    this.writes.push(toWrite(op, ...args));
-  };
+    this.writes.push(JSON.parse(toJson(write)));
+  }
 }
 
 export class Job extends Transaction {

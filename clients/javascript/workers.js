@@ -70,8 +70,10 @@ class Worker {
   }
 
   async #keepPopping(firstPop) {
+    const messages = await firstPop;
     // A handler may refer to the result of `work`, so that must resolve first.
-    this.dispatch(await firstPop.finally(() => sleep(0)));
+    await sleep(0);
+    this.dispatch(messages);
     while (!this.isStopping) {
       if (this.slots.size < this.options.concurrency) this.dispatch(await this.#pop(POLL_MS, () => !this.isStopping));
       else await new Promise((resolve) => (this.#onSlotFreed = resolve));
@@ -188,8 +190,9 @@ export class DurableWorker extends Worker {
   async release(message, fields = RETRY) {
     // This worker's last pop would receive them again.
     if (this.isStopping) await this.popping;
+    const ack = { ...toAck(message), ...fields };
     // The broker counts a message that is returned on its own towards `maxDeliveries`.
-    const acknowledgments = Array(fields === RETRY ? 2 : 1).fill({ ...toAck(message), ...fields });
+    const acknowledgments = fields === RETRY ? [ack, ack] : [ack];
     await this.send("POST", "/api/v1/ack/batch", { body: { acknowledgments, consumerGroup: this.options.group } });
   }
 
@@ -206,27 +209,48 @@ export class DurableWorker extends Worker {
     const deadline = performance.now() + BATCH_TIME_MAX_MS;
     let continues = true;
     for (const message of messages) {
-      Object.assign(slot, { message, controller: new AbortController() });
+      slot.message = message;
+      slot.controller = new AbortController();
       if (this.isStopping || !continues) return this.release(message);
       const { data, partition, transactionId: key, producerSub: subject } = message;
       // The broker counts the deliveries of only the first.
       const attempt = message === messages[0] ? message.deliveryAttempt : 1;
       const job = new Job(data, { partition, key, attempt, subject, signal: slot.controller.signal });
-      let failure = await this.runQueenHandler(job);
+      const failure = await this.runQueenHandler(job);
       Object.freeze(job.writes);
-      const [acks, history] = [[{ type: "ack", ...toAck(message) }], {}];
-      try {
-        job.signal.throwIfAborted();
-        const hasMarker = !failure && !(await commit(this, job.writes, acks, { history }));
-        if (hasMarker) await commit(this, [], acks, { history });
-        continues = !job.signal.aborted && performance.now() < deadline;
-      } catch (cause) {
-        continues = false;
-        if (cause.code !== "rejected_ack" && !job.signal.aborted) failure = this.reportFailure(cause);
-        else if (!history.unknown) this.report("cancelled", `lost the lease of job ${key}; nothing was committed`);
-        else this.report("outcome_unknown", `outcome_unknown: job ${key} was either committed or will run again`);
+      if (job.signal.aborted) {
+        this.#reportLostLease(key);
+        return this.release(message);
       }
       if (failure) return this.release(message, failure);
+      try {
+        const isAcked = await this.#commit(job.writes, message);
+        continues = isAcked && !job.signal.aborted && performance.now() < deadline;
+      } catch (error) {
+        // A temporary error ends a commit only when the worker closes.
+        return this.release(message, isTemporary(error) || job.signal.aborted ? RETRY : this.reportFailure(error));
+      }
     }
+  }
+
+  /** Returns false if the ack is rejected. Throws if the writes are. */
+  async #commit(writes, message) {
+    const acks = [{ type: "ack", ...toAck(message) }];
+    const history = {};
+    try {
+      const markerExists = !(await commit(this, writes, acks, { history }));
+      if (markerExists) await commit(this, [], acks, { history });
+      return true;
+    } catch (error) {
+      if (error.code !== "rejected_ack") throw error;
+      const key = message.transactionId;
+      if (!history.unknown) this.#reportLostLease(key);
+      else this.report("outcome_unknown", `outcome_unknown: job ${key} was either committed or will run again`);
+      return false;
+    }
+  }
+
+  #reportLostLease(key) {
+    this.report("cancelled", `lost the lease of job ${key}; nothing was committed`);
   }
 }

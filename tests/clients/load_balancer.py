@@ -230,6 +230,13 @@ def peer_route_is_blocked_by_the_proxy():
     assert status == 403 and "<html>" in body, body
 
 
+def no_spelling_of_the_path_gives_metrics_to_an_untrusted_address():
+    for path in "/metrics", "/metrics/prometheus?a", "//metrics", "/%6detrics", "/a/../metrics", f"{URL}/metrics":
+        with closing(HTTPConnection("127.0.0.1", PORT, TIMEOUT_S, ("127.0.0.2", 0))) as connection:
+            connection.request("GET", path)
+            assert connection.getresponse().status in (403, 404), path
+
+
 def service_continues_after_a_kill():
     os.kill(BROKER_PIDS[0], signal.SIGKILL)
     eventually(lambda: all(push(f"probe-{number}", 1) == 201 for number in range(60)))
@@ -250,6 +257,7 @@ for test in [
     escaped_names_pass,
     only_the_dashboard_origin_is_allowed,
     peer_route_is_blocked_by_the_proxy,
+    no_spelling_of_the_path_gives_metrics_to_an_untrusted_address,
     service_continues_after_a_kill,
 ]:
     test()

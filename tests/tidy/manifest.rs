@@ -16,6 +16,7 @@ const ROOT_ENTRIES: &[&str] = &[
     "CHANGELOG.md",
     "LICENSE",
     "README.md",
+    "SECURITY.md",
     "src",
     "bench",
     "loadtest",

@@ -201,7 +201,8 @@ export class Client {
   async http(method, path, body, options) {
     if (!path?.startsWith("/")) throw new TypeError('the path must start with "/", as in /api/v1/dlq');
     const canResend = /^GET$/i.test(method) && !/^\/api\/v1(\/ephemeral)?\/pop\b/.test(path);
-    return checkReceived(await this.#http.call(method, path, { known: { query: OBJECT }, body, canResend }, options));
+    const request = { known: { query: OBJECT }, body, canResend, acceptsText: true };
+    return checkReceived(await this.#http.call(method, path, request, options));
   }
 
   async run(options = {}) {

@@ -25,13 +25,13 @@ export function segment(name) {
 }
 
 function responseError(status, body) {
-  const message = body?.detail ?? body?.error ?? `unexpected response with status ${status}`;
+  const message = body?.detail ?? body?.error ?? `a response with status ${status} is not from a broker; check the URL`;
   const mayHaveRun = body?.code === "ephemeral_forward_failed" && body.reason !== "not_executed";
-  const code = body?.code ?? (status >= 500 ? "outcome_unknown" : "invalid_reply");
+  const code = body?.code ?? (status >= 300 && status < 500 ? "invalid_reply" : "outcome_unknown");
   return new QueenError(mayHaveRun ? "outcome_unknown" : code, message, { status });
 }
 
-async function exchange(fetch, broker, { token, tenant }, { method, path, body }, signal) {
+async function exchange(fetch, broker, { token, tenant }, { method, path, body, acceptsText }, signal) {
   const headers = { "content-type": "application/json" };
   if (token) headers.authorization = `Bearer ${token}`;
   if (tenant) headers["x-queen-tenant"] = tenant;
@@ -40,9 +40,12 @@ async function exchange(fetch, broker, { token, tenant }, { method, path, body }
   try {
     const response = await fetch(broker.httpUrl + path, options);
     const text = (await response.text()) || null;
-    const result = text && response.headers.get("content-type")?.includes("json") ? parseJson(text) : text;
-    return response.ok ? { body: result } : Promise.reject(responseError(response.status, result));
+    const isJson = text && response.headers.get("content-type")?.includes("json");
+    const result = isJson ? parseJson(text) : text;
+    if (response.ok && (isJson || acceptsText || response.status === 204)) return { body: result };
+    throw responseError(response.status, result);
   } catch (error) {
+    if (error instanceof QueenError) throw error;
     // In Node.js, a failure of the network has a cause, and an invalid argument has none.
     if (error instanceof TypeError && !error.cause && !platform.isBrowser) throw error;
     const { isUnsent, message, code } = error.cause ?? error;
@@ -71,16 +74,18 @@ export class Http {
   /**
    * Returns the response as from `parseJson`. Besides the options of `Client.http`, there are:
    * - `canResend`: the request is repeated after an unknown outcome too.
+   * - `acceptsText`: the response need not be JSON.
    * - `waitMs`: the duration of a long poll, which is added to the timeouts.
    * - `shouldRetry(error)`: replaces the timeout and the rules for repeating the request.
    * - `history`: an object whose `unknown` is set to the error of an attempt that may have run.
    * - `read`: the key of a `kv.get`, which is added to its error so that a worker can wait for it.
    */
-  async send(method, path, { body = null, query, signal, ...options }) {
+  async send(method, path, { body = null, query, signal, acceptsText, ...options }) {
     if (options.waitMs > 0) query = { ...query, wait: true, timeout: clampMs(options.waitMs) };
     const parameters = Object.entries(query ?? {}).filter(([, value]) => (value ?? null) !== null);
     if (parameters.length) path += `${path.includes("?") ? "&" : "?"}${new URLSearchParams(parameters)}`;
-    const request = { method, path, body: body === null ? null : toJson(body), signals: [signal, this.#closed.signal] };
+    const signals = [signal, this.#closed.signal];
+    const request = { method, path, body: body === null ? null : toJson(body), acceptsText, signals };
     const response = this.#repeat(request, options);
     if (method.toUpperCase() !== "GET") this.#writes.add(response);
     return response.finally(() => this.#writes.delete(response));

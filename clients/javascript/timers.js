@@ -2,6 +2,7 @@
 
 const DURATION_MAX_MS = 86_400_000;
 const BACKOFF_MIN_MS = 20;
+const BACKOFF_MAX_MS = 1000;
 const BACKOFF_RESET_MS = 3000;
 // Limits how often all deadlines are scanned while many of them pass.
 const EXPIRY_INTERVAL_MS = 10;
@@ -23,12 +24,15 @@ export function within(timeoutMs, promise, signals = []) {
 
 export const sleep = (ms, signals) => within(ms, new Promise(() => {}), signals);
 
+export const backoffMs = (failures) =>
+  (Math.min(BACKOFF_MIN_MS * 2 ** (failures - 1), BACKOFF_MAX_MS) * (1 + Math.random())) / 2;
+
 /** Delays that start at zero, and grow for as long as attempts follow each other closely. */
 export class Backoff {
   #delayMs = 0;
   #lastAt = -Infinity;
 
-  nextMs(maxMs = 1000) {
+  nextMs(maxMs = BACKOFF_MAX_MS) {
     const now = performance.now();
     const doubledMs = Math.min(Math.max(2 * this.#delayMs, BACKOFF_MIN_MS), maxMs);
     this.#delayMs = now - this.#lastAt > BACKOFF_RESET_MS ? 0 : doubledMs;

@@ -6,7 +6,7 @@ import { checkReceived } from "./payloads.js";
 import { platform } from "./platform.js";
 import { describe, nameHandler } from "./service.js";
 import { isStream } from "./streams.js";
-import { sleep, within } from "./timers.js";
+import { backoffMs, sleep, within } from "./timers.js";
 import { Job, commit } from "./transactions.js";
 
 const POLL_MS = 5000;
@@ -15,6 +15,8 @@ const STOP_GRACE_MS = 250;
 const RELEASE_TIMEOUT_MS = 1000;
 // A partition gives up its slot after this time, so that it cannot starve others.
 const BATCH_TIME_MAX_MS = 1000;
+// After more failed jobs in a row, pops are delayed, so that a broken worker leaves the jobs to others.
+const FAILURES_WITHOUT_DELAY = 3;
 const ERROR_LENGTH_MAX = 1000;
 const RETRY = { status: "retry" };
 
@@ -31,6 +33,8 @@ const delaysStart = (error) =>
 class Worker {
   /** Those in use. Each has a `message`, the `controller` of its job, and `freed`, which `free` resolves. */
   slots = new Set();
+  /** Since the last job that succeeded. */
+  failures = 0;
   isStopping = false;
   /** Resolves after the last pop. */
   popping = null;
@@ -63,6 +67,7 @@ class Worker {
     this.#onSlotFreed?.();
     await this.popping;
     await within(timeoutMs, Promise.all([...this.slots].map(({ freed }) => freed)));
+    if (this.slots.size) this.report("closed", `close timed out; unfinished jobs: ${this.slots.size}`);
     this.#isClosed = true;
     for (const { controller } of this.slots) controller.abort(closedError());
     await within(RELEASE_TIMEOUT_MS, Promise.allSettled([...this.slots].map(({ message }) => this.release(message))));
@@ -75,8 +80,10 @@ class Worker {
     await sleep(0);
     this.dispatch(messages);
     while (!this.isStopping) {
-      if (this.slots.size < this.options.concurrency) this.dispatch(await this.#pop(POLL_MS, () => !this.isStopping));
-      else await new Promise((resolve) => (this.#onSlotFreed = resolve));
+      if (this.slots.size >= this.options.concurrency) await new Promise((resolve) => (this.#onSlotFreed = resolve));
+      const excessFailures = this.failures - FAILURES_WITHOUT_DELAY;
+      if (excessFailures > 0) await sleep(backoffMs(excessFailures), [this.#pops.signal]);
+      if (!this.isStopping) this.dispatch(await this.#pop(POLL_MS, () => !this.isStopping));
     }
   }
 
@@ -104,11 +111,14 @@ class Worker {
   /** Calls `run` with a new slot, and resolves when that is free again. */
   occupy(message, run) {
     const slot = { message, controller: new AbortController() };
-    slot.freed = new Promise((resolve) => (slot.free = resolve)).then(() => this.slots.delete(slot));
+    slot.freed = new Promise((resolve) => (slot.free = resolve)).then(() => {
+      this.slots.delete(slot);
+      this.#onSlotFreed?.();
+    });
     this.slots.add(slot);
     const onError = (error) => this.report(error.code, `cannot ack a job, which will run again: ${error.message}`);
     run(slot).catch(onError).then(slot.free);
-    return slot.freed.then(() => this.#onSlotFreed?.());
+    return slot.freed;
   }
 
   /** Returns the fields of a negative ack, unless the handler succeeds. `isInHandlerOf` looks for this name. */
@@ -120,7 +130,7 @@ class Worker {
       if (isStream(result)) throw new TypeError("the handler of a job must not be a generator");
     } catch (error) {
       if (job.signal.aborted) return RETRY;
-      if (!(error instanceof QueenError && error.read && isTemporary(error))) return this.reportFailure(error);
+      if (!(error instanceof QueenError && error.read && isTemporary(error))) return this.recordFailure(error);
       // A failed `kv.get` is no fault of the job, which is released once keys can be read again.
       const isRepeated = (next) => isTemporary(next) && !this.isStopping;
       await this.send("POST", "/api/v1/kv", { body: [{ op: "get", ...error.read }], isRepeated }).catch(() => {});
@@ -129,7 +139,8 @@ class Worker {
   };
 
   /** Returns the fields of its ack, with the text in a form that the broker can store. */
-  reportFailure(cause) {
+  recordFailure(cause) {
+    this.failures++;
     const text = cause instanceof QueenError ? `${cause.code}: ${cause.message}` : describe(cause) || "no message";
     this.connection.report(handlerError(this.queue, text, cause));
     return { status: "failed", error: text.slice(0, ERROR_LENGTH_MAX).replace(/\0|\p{Surrogate}/gu, "?") };
@@ -152,6 +163,7 @@ export class EphemeralWorker extends Worker {
 
   async #runJob({ payload, partition, id, attempts }, signal) {
     const failure = await this.runQueenHandler({ payload, partition, key: id, attempt: attempts, signal });
+    if (!failure) this.failures = 0;
     if (!signal.aborted) await this.release({ id, attempts }, failure ? "failed" : "completed");
   }
 
@@ -225,10 +237,11 @@ export class DurableWorker extends Worker {
       if (failure) return this.release(message, failure);
       try {
         const isAcked = await this.#commit(job.writes, message);
+        this.failures = 0;
         continues = isAcked && !job.signal.aborted && performance.now() < deadline;
       } catch (error) {
         // A temporary error ends a commit only when the worker closes.
-        return this.release(message, isTemporary(error) || job.signal.aborted ? RETRY : this.reportFailure(error));
+        return this.release(message, isTemporary(error) || job.signal.aborted ? RETRY : this.recordFailure(error));
       }
     }
   }

@@ -33,11 +33,14 @@ def segment(name):
     return quote(name, safe="")
 
 
-def result_of(response, content):
+def result_of(request, response, content):
     """Returns the body of a response, or raises its error."""
     status = response.status
     try:
-        body = decode(content) if content and response.content_type == "application/json" else content.decode() or None
+        is_json = content and response.content_type == "application/json"
+        if status == 204 or (status < 300 and request.accepts_text and not is_json):
+            return content.decode() or None
+        body = decode(content)
         if status < 300:
             return body
         code, message = body["code"], body.get("detail") or body["error"]
@@ -52,7 +55,7 @@ def result_of(response, content):
 class Request:
     """A request and the state of its attempts. It is *idempotent* if it may be resent after an unknown outcome."""
 
-    def __init__(self, method, path, body=None, *, query=None, is_idempotent=False, wait=0):
+    def __init__(self, method, path, body=None, *, query=None, is_idempotent=False, wait=0, accepts_text=False):
         if wait > 0:
             query = query | {"wait": True, "timeout": max(milliseconds(clamp(wait)), 1)}
         fields = present(**(query or {})).items()
@@ -61,6 +64,7 @@ class Request:
         self.target = f"{path}{'&' if '?' in path else '?'}{query}" if query else path
         self.body = None if body is None else encode(body)
         self.is_idempotent = is_idempotent
+        self.accepts_text = accepts_text
         self.wait = clamp(wait)  # The duration of a long poll.
         self.attempt_timeout = ATTEMPT_TIMEOUT_MIN_S
         self.failures = 0
@@ -105,7 +109,8 @@ class Http:
         token = None
         try:
             token = await self.token(deadline)
-            result = result_of(*await self.exchange(url, request, token, deadline))
+            response, content = await self.exchange(url, request, token, deadline)
+            result = result_of(request, response, content)
         except QueenError as error:
             request.failures += 1
             request.may_have_run |= error.code == "outcome_unknown"

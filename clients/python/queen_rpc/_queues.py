@@ -113,7 +113,8 @@ class DurableQueues(Routes):
         if not path.startswith("/"):
             raise ValueError(f"expected a path such as {API}/dlq, got {path!r}")
         is_read = method.upper() == "GET" and not path.startswith((f"{API}/pop", f"{API}/ephemeral/pop"))
-        request = Request(method.upper(), quote(path, safe="/%?&=+"), body, query=query, is_idempotent=is_read)
+        path = quote(path, safe="/%?&=+")
+        request = Request(method.upper(), path, body, query=query, is_idempotent=is_read, accepts_text=True)
         return await self._connection().http.send(request, timeout)
 
 

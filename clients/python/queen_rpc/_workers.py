@@ -31,6 +31,8 @@ LAST_POP_S = 0.25
 RELEASE_TIMEOUT_S = 1
 # After this time, the rest of a batch is released, so that other partitions get the slot.
 BATCH_TIME_MAX_S = 1
+# After more failed jobs in a row, pops are delayed, so that a broken worker leaves the jobs to others.
+FAILURES_WITHOUT_DELAY = 3
 ERROR_CHARACTERS_MAX = 1000
 BLOCKED_WRITE_CODES = "kv_quota_exceeded", "timers_quota_exceeded", "kv_disabled", "timers_disabled"
 LEASE_LOST = "%r: lost the lease of job %s; nothing was committed"
@@ -68,6 +70,7 @@ class Worker(Consumer):
         self._batches = set()  # Their tasks.
         self._running = set()  # The jobs whose handler has not ended.
         self._abandoned = connection.loop.create_future()  # Ends at the timeout of `close`.
+        self._failures = 0  # Since the last job that succeeded.
         self._problems = {}  # The last problem of each request that is being repeated.
         self._pop = self._pop_request(self._concurrency, FIRST_POLL_S)
 
@@ -96,6 +99,8 @@ class Worker(Consumer):
                 self._dispatch(response["messages"])
             while len(self._batches) >= self._concurrency:
                 await asyncio.wait(self._batches, return_when=asyncio.FIRST_COMPLETED)
+            if self._failures > FAILURES_WITHOUT_DELAY:
+                await asyncio.sleep(backoff_s(self._failures - FAILURES_WITHOUT_DELAY))
             self._pop = self._pop_request(self._concurrency - len(self._batches), POLL_S)
 
     def _should_repeat_pop(self, error):
@@ -117,13 +122,14 @@ class Worker(Consumer):
                 except QueenError as error:
                     if error.status == 401:
                         self._connection.on_token_rejected(error)
-                    if self._connection.run_error or self._connection.closed_error or not should_repeat(error):
+                    is_closed = self._abandoned.done() or self._connection.closed_error
+                    if is_closed or self._connection.run_error or not should_repeat(error):
                         raise
                     problem = "outage" if error.code in OUTAGE_CODES else error.code
                     if problem not in self._problems.values():
                         log.warning("%r: %s; retrying", self._queue, error)
                     self._problems[request] = problem
-                await asyncio.sleep(backoff_s(request.failures))
+                await asyncio.wait([self._abandoned], timeout=backoff_s(request.failures))
         finally:
             self._problems.pop(request, None)
 
@@ -145,7 +151,8 @@ class Worker(Consumer):
         task = asyncio.create_task(self._call_handler(job))
         await asyncio.wait([task, self._abandoned, *interruptions], return_when=asyncio.FIRST_COMPLETED)
         if not task.done():
-            log.warning(LEASE_LOST, self._queue, job.key)
+            if not self._abandoned.done():
+                log.warning(LEASE_LOST, self._queue, job.key)
             job.cancelled = True
             if not self._threads:
                 task.cancel()
@@ -176,12 +183,13 @@ class Worker(Consumer):
                 with suppress(QueenError):
                     await self._send(error._read, lambda error: is_temporary(error) and not self._closing)
             if not job.cancelled:
-                return self._log_failure(error)
+                return self._record_failure(error)
         finally:
             job._is_closed = True
 
-    def _log_failure(self, error):
+    def _record_failure(self, error):
         """Returns the error's text, in a form that the broker can store."""
+        self._failures += 1
         log.error("the handler of %r failed", self._queue, exc_info=error)
         return describe(error)[:ERROR_CHARACTERS_MAX].replace("\0", "?").encode(errors="replace").decode()
 
@@ -191,6 +199,8 @@ class Worker(Consumer):
     async def _finish(self):
         await asyncio.wait([self._task])
         await wait_while(lambda: self._batches and monotonic() < self._close_deadline, inf)
+        if self._batches:
+            log.warning("%r: close timed out; unfinished jobs: %d", self._queue, len(self._batches))
         self._abandoned.set_result(None)
         await wait_while(lambda: self._batches, monotonic() + RELEASE_TIMEOUT_S)
         for task in self._batches:
@@ -213,6 +223,8 @@ class EphemeralWorker(Worker):
         job.attempt = message["attempts"]
         failure = await self._handle(job)
         status = "failed" if failure or job.cancelled else "completed"
+        if status == "completed":
+            self._failures = 0
         body = ephemeral_acks(self._queue, [message], self._group, status)
         request = Request("POST", f"{API}/ephemeral/ack", body, is_idempotent=True)
         [result] = (await self._send(request))["results"]
@@ -265,8 +277,11 @@ class DurableWorker(Worker):
             if not failure:
                 try:
                     is_acked = await self._commit(job.writes, ack)
+                    self._failures = 0
                 except Exception as error:
-                    failure = self._log_failure(error)
+                    if isinstance(error, QueenError) and is_temporary(error):  # The worker is closing.
+                        return await self._release(ack)
+                    failure = self._record_failure(error)
             if failure:  # This also releases the rest of the batch.
                 return await self._ack([ack | {"status": "failed", "error": failure}])
 

@@ -11,6 +11,8 @@ import threading
 from concurrent.futures import Future, wait
 from operator import attrgetter
 
+# The library imports this during its first request, which can then time out on a busy machine.
+import aiohttp  # noqa: F401
 from queen_rpc import Client, Job, QueenError, SyncClient, Transaction
 
 IS_SYNC = sys.argv[1] == "threads"

@@ -84,6 +84,8 @@ def test_writes_and_ack_are_one_commit(client, broker, proxy, queue, name):
     assert effects(broker, name) == ([1], 1, True)
     assert (broker.value(name, "old"), broker.has_timer(name, "old"), broker.value(name, "new")) == (None, False, 2)
     assert {request for request in proxy.requests if "/pop/" not in request} == {"POST /api/v1/transaction"}
+    # On a busy machine, the commit can time out and be resent.
+    assert proxy.count("/transaction") == 1 or "retrying" in "".join(client.logs)
 
 
 def test_failed_job_is_retried_then_dead_lettered_and_others_keep_their_retries(client, broker, queue, name):

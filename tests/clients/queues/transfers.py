@@ -96,7 +96,8 @@ def inject_faults(seconds, servers, workers, proxies):
 
 def check(broker, transfers):
     """Returns the number of steps by language."""
-    assert broker.dead_letters("transfers") == []
+    errors = [letter["errorMessage"] for letter in broker.dead_letters("transfers")]
+    assert not errors, f"dead letters: {errors}"
     steps = Counter()
     for account in ACCOUNTS:
         amounts = {each["id"]: each["amount"] for each in transfers if each["to"] == account}

@@ -20,6 +20,7 @@ from subprocess import check_output, run
 import report
 from report import PARTS, ROOT, describe_ratio, number
 from systems import (
+    PYTHON_SDK,
     TARGET,
     TLS,
     TONIC,
@@ -112,6 +113,8 @@ def describe_part(options, part, systems):
         conditions["runtimes"] = f"Python {platform.python_version()}, Node.js {node}"
     if part == "grpc":
         conditions["tonic"] = TONIC
+    if part == "jobs":
+        conditions |= {"sdk": f"queen-mq {PYTHON_SDK}", "runtimes": f"Python {platform.python_version()}"}
     if part == "durable":
         postgres = version_number(f"{os.environ['QUEEN_PG_BIN']}/postgres", "--version")
         conditions["file_system"] = check_output(["df", "--output=fstype", options.data_dir], text=True).split()[-1]

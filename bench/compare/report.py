@@ -11,7 +11,7 @@ from html import escape
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PARTS = "load isolation clients payloads tls polling relay grpc topics queues cycles http durable memory".split()
+PARTS = "load isolation clients payloads tls polling relay grpc topics queues cycles http durable jobs memory".split()
 WIDTH = 720
 QUEEN, NATS, REDIS, TEXT, MUTED = "#6f42c1", "#2a9d8f", "#e07b39", "#24292f", "#656d76"
 # The metrics that the tables show, with their names.
@@ -284,6 +284,11 @@ def benchmark_sections(parts, rows, versions):
     for part, results in parts.items():
         if part == "durable":
             sections[part] = durable_blocks(results, versions)
+        elif part == "jobs":
+            # A round lasts until its backlog is empty.
+            rounds = f"{plural(results['runs'], 'run')} of {plural(results['rounds'], 'round')}"
+            caption = f"{rounds}. The SDK is {results['sdk']}; {results['runtimes']}."
+            sections[part] = [caption, durable_table(results["rows"])]
         elif part == "relay":
             caption = f"{describe_rounds(results)} {describe_wakeups(results['rows'])}"
             sections[part] = [caption, reference_table(results["rows"])]

@@ -21,6 +21,7 @@ CLIENTS = ROOT / "bench/compare/clients"
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 HOST = "127.0.0.1"
 NATS_PY = "2.17.0"
+PYTHON_SDK = "2.6.0"
 # The Python client of pgmq, which includes its SQL.
 PGMQ_PY = "1.1.4"
 PGMQ = TARGET / "pgmq"
@@ -134,9 +135,12 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
         library = checkout / "clients/python"
         pip = [venv / "bin/pip", "install", "--quiet", "--disable-pip-version-check"]
         pip += [f"nats-py=={NATS_PY}", "orjson", "-e", library]
+        # Without sniffio, the SDK's HTTP client repeats a failing import in every request.
+        pip += [f"queen-mq=={PYTHON_SDK}", "sniffio"]
         requirements = f"{pip}\n{(library / 'pyproject.toml').read_text()}"
         install(venv, requirements, [sys.executable, "-m", "venv", venv], pip)
         commands["Python"] = [venv / "bin/python", directory / "request_reply.py"]
+        commands["Python jobs"] = [venv / "bin/python", directory / "jobs.py"]
     if "JavaScript" in languages:
         npm = "npm install --loglevel=error --no-package-lock --no-audit --no-fund --omit=dev --include=optional"
         for package in (checkout / "clients/javascript", directory):
@@ -408,6 +412,10 @@ class Reference:
 def queen_systems(broker, clients, data_dir):
     tls = {"QUEEN_TLS_CERT": str(TLS / "cert.pem"), "QUEEN_TLS_KEY": str(TLS / "key.pem")}
     limits = ("MAX_BYTES", "QUEUE_MAX_BYTES", "QUEUE_MAX_LENGTH")
+
+    def with_worker(name):
+        return DurableQueen(broker, {"Python": [*clients.get("Python jobs", []), name]}, data_dir)
+
     return {
         "queen": Queen(broker, clients),
         "queen-no-spin": Queen(broker, clients, {"QUEEN_SPIN_US": "0"}),
@@ -415,6 +423,9 @@ def queen_systems(broker, clients, data_dir):
         "queen-no-linger": Queen(broker, clients, {"QUEEN_EPHEMERAL_LINGER_S": "0"}),
         "queen-large": Queen(broker, clients, {f"QUEEN_EPHEMERAL_{limit}": str(1 << 31) for limit in limits}),
         "queen-durable": DurableQueen(broker, clients, data_dir),
+        "queen-jobs": with_worker("library"),
+        "sdk-defaults": with_worker("sdk-defaults"),
+        "sdk-tuned": with_worker("sdk-tuned"),
     }
 
 

@@ -331,6 +331,21 @@ def durable(name, measure):
     return Workload(name, measure, [MESSAGES], peers, queen="queen-durable", shares_cpus=True)
 
 
+def jobs(concurrency):
+    """Compares the worker of our Python library with that of the published SDK, on the same broker."""
+
+    def measure(run):
+        with (
+            run.system.start() as server,
+            run.client("work", server.url(), concurrency, jobs_per_partition=run.scaled(25)) as client,
+        ):
+            return {MESSAGES: float(run.read_line(client))}
+
+    name = f"jobs, concurrency {concurrency}"
+    peers = {"SDK, defaults": "sdk-defaults", "SDK, tuned": "sdk-tuned"}
+    return Workload(name, measure, [MESSAGES], peers, queen="queen-jobs", language="Python", shares_cpus=True)
+
+
 def memory(name, measure, metric, peers=None, **options):
     return Workload(name, measure, [metric], peers or BOTH_PEERS, is_timed=False, **options)
 
@@ -441,6 +456,7 @@ WORKLOADS = {
         durable("push, 8 clients, batches of 100", batches("append", 8, 100)),
         durable("push, pop and ack, 1 client, batches of 100", batches("push-pop-ack", 1, 100)),
     ],
+    "jobs": [jobs(1), jobs(8)],
     "memory": [
         memory("Idle connection with one subscription", idle_sessions, MEMORY),
         memory("10,000 subscriptions on one connection", many_topics, TOTAL_MEMORY),

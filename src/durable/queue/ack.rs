@@ -346,7 +346,8 @@ impl Planner<'_> {
         let mut all_renewed = Vec::new();
         for CursorUpdate { cursor, state, dead_letters, is_exhausted, error, renewed } in updates {
             all_renewed.extend(renewed.into_iter().map(|other| (other, state.acked_us)));
-            self.events(cursor.partition.queue).traffic.dropped += u64::from(is_exhausted);
+            let is_dropped = is_exhausted && dead_letters.is_empty();
+            self.events(cursor.partition.queue).traffic.dropped += u64::from(is_dropped);
             for (failure, record) in dead_letters {
                 let group =
                     self.cache.queue(cursor.partition.queue).group_names[&cursor.group_id].clone();

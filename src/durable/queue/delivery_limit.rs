@@ -47,7 +47,6 @@ impl Planner<'_> {
             let group =
                 self.cache.queue(cursor.partition.queue).group_names[&cursor.group_id].clone();
             self.dead_letter(cursor.partition, &group, failure, record);
-            self.events(cursor.partition.queue).traffic.dropped += 1;
             state = settle::expire(&state, offset + 1, self.now_us);
             self.move_cursor(cursor, state);
         }

@@ -53,9 +53,7 @@ impl Planner<'_> {
         let work = copies * (1 + record.packed_bytes() / BYTES_PER_EXPIRY_WORK);
         self.charge_expiry_work(work.saturating_sub(1));
         self.traffic().expired += counts;
-        if counts.dlq == 0 || groups.is_empty() {
-            self.events(partition.queue).traffic.dropped += 1;
-        }
+        self.events(partition.queue).traffic.dropped += counts.dropped as u64;
         self.update_queue(partition.queue, |row| row.expired += counts);
         Ok(counts.dlq == 0)
     }

@@ -30,7 +30,8 @@ fn every_path_is_counted() {
     // One lease on three partitions is one consumer.
     assert_eq!(full.pop("group", "batch=10").len(), 4);
 
-    let dropping = Queue::configured(json!({"maxSize": 2, "overflow": "dropOldest"}));
+    let dropping =
+        Queue::configured(json!({"maxSize": 2, "overflow": "dropOldest", "onExpired": "drop"}));
     dropping.push("a", &[1, 2]);
     let timer = json!({
         "op": "schedule", "queue": dropping.name, "timerKey": "key", "delayMs": 1, "txn": "3",
@@ -40,7 +41,31 @@ fn every_path_is_counted() {
 
     wait_for_counts(
         &full,
-        &[("pushed", 5), ("popped", 5), ("rejected", 3), ("dropped", 1), ("consumers", 1)],
+        &[("pushed", 5), ("popped", 5), ("rejected", 3), ("dropped", 0), ("consumers", 1)],
     );
     wait_for_counts(&dropping, &[("pushed", 3), ("rejected", 0), ("dropped", 1), ("consumers", 0)]);
+}
+
+#[test]
+fn message_is_either_a_dead_letter_or_dropped() {
+    let evicting = Queue::configured(json!({"maxSize": 1, "overflow": "dropOldest"}));
+    evicting.push("a", &[1]);
+    evicting.push("a", &[2]);
+
+    let limited = Queue::configured(json!({"maxDeliveries": 1}));
+    limited.push("a", &[1, 2]);
+    limited.pop("group", "batch=1&leaseSeconds=1");
+    eventually_within(WAIT_TIMEOUT, "the second message is delivered", || {
+        limited.pop("group", "batch=1").len() == 1
+    });
+
+    let discarding = Queue::configured(
+        json!({"retryLimit": 0, "deadLetterQueue": false, "dlqAfterMaxRetries": false}),
+    );
+    discarding.push("a", &[1]);
+    discarding.ack("group", &discarding.pop("group", "batch=1"), "failed");
+
+    wait_for_counts(&evicting, &[("pushed", 2), ("deadLetters", 1), ("dropped", 0)]);
+    wait_for_counts(&limited, &[("popped", 2), ("deadLetters", 1), ("dropped", 0)]);
+    wait_for_counts(&discarding, &[("deadLetters", 0), ("dropped", 1)]);
 }

@@ -107,7 +107,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The database is larger than 50 GiB; check its free disk space, retention and consumer lag."
+          summary: "The database is larger than 50 GiB; check its free disk space, retention and pending messages."
 
       # A call that gets 502 or 504 has failed in its service, perhaps with an application error.
       # Any client can cause 501 and 505, with an unknown method or HTTP version.
@@ -160,7 +160,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.queue }} has more than 100,000 unconsumed messages."
+          summary: "{{ $labels.queue }} has more than 100,000 pending messages."
 
       - alert: QueenGroupStuck
         expr: queen_queue_stuck_groups > 0

@@ -254,9 +254,9 @@ fn backlog(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
     let durable = &all[..1];
     let family = out.gauge("queen_queue_depth", "Stored messages");
     add_queues(family, &all, naming, |queue| queue.backlog.depth);
-    let family = out.gauge("queen_queue_lag", "Backlog of the slowest consumer group");
+    let family = out.gauge("queen_queue_lag", "Pending messages of the slowest consumer group");
     add_queues(family, &all, naming, |queue| queue.backlog.lag);
-    let family = out.gauge("queen_queue_oldest_age_seconds", "Age of the backlog");
+    let family = out.gauge("queen_queue_oldest_age_seconds", "Age of the oldest pending message");
     add_queues(family, durable, naming, |queue| queue.backlog.oldest_age);
     let family = out.gauge("queen_queue_dead_letters", "Stored dead letters");
     add_queues(family, durable, naming, |queue| queue.backlog.dead_letters);

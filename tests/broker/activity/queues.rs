@@ -59,6 +59,7 @@ fn queue_has_rates_and_a_history() {
         let row = &list["queues"][0];
         assert_eq!(row["pushed"], 7, "{row}");
         let points = row["history"].as_array().unwrap();
+        assert_eq!(points.last().unwrap()["lag"], 5, "{row}");
         for rate in ["pushedPerSecond", "poppedPerSecond"] {
             assert!(points.iter().any(|point| point[rate].as_f64() > Some(0.0)), "{row}");
         }

@@ -176,7 +176,7 @@ struct ActivityRow {
 struct QueueValues {
     class: QueueClass,
     depth: u64,
-    /// Messages that the slowest group has not consumed.
+    /// Pending messages: those that the slowest group has not acknowledged.
     lag: u64,
     /// The age of the oldest of those. Only for a durable queue.
     oldest_age_ms: Option<u64>,

@@ -61,8 +61,10 @@ impl Rates {
 #[serde(rename_all = "camelCase")]
 pub(super) struct ActivityPoint {
     timestamp: Timestamp,
-    /// Null for a durable queue at times when the database was not sampled.
+    /// Stored messages. Null for a durable queue at times when the database was not sampled.
     depth: Option<u64>,
+    /// Pending messages. Null at the same times as `depth`.
+    lag: Option<u64>,
     consumers: u64,
     subscribers: u64,
     #[serde(flatten)]
@@ -303,6 +305,7 @@ impl QueueActivity {
         ActivityPoint {
             timestamp: Timestamp(unix_us),
             depth: self.backlog.map(|backlog| backlog.depth),
+            lag: self.backlog.map(|backlog| backlog.lag),
             consumers: self.traffic.consumers,
             subscribers: self.traffic.subscribers,
             rates,

@@ -237,7 +237,7 @@ impl Finding<'_> {
                 let retries = format!(" The blocking message was delivered {attempts} times.");
                 let retries = if attempts > 1 { &retries[..] } else { "" };
                 let duration = rounded(duration);
-                format!("{group} has made no progress for {duration}; {}.{retries}", waiting(lag))
+                format!("{group} has made no progress for {duration}; {}.{retries}", pending(lag))
             }
             Problem::Full { fill, messages, rejected, largest } => {
                 let messages = counted(messages, "message");
@@ -264,7 +264,7 @@ impl Finding<'_> {
             }
             Problem::LateTimers(delay) => format!("Timers are {} late.", rounded(delay)),
             Problem::Lagging { lag, age } => {
-                format!("{group} is {} behind; {}.", rounded(age), waiting(lag))
+                format!("{group} is {} behind; {}.", rounded(age), pending(lag))
             }
             Problem::DeadLetters { new, total } => {
                 let new = counted(new, "new dead letter");
@@ -273,7 +273,7 @@ impl Finding<'_> {
             Problem::NoConsumers { messages, duration } => {
                 let subject = if self.group.is_some() { &group[..] } else { "The queue" };
                 let duration = rounded(duration);
-                format!("{subject} has had no consumer for {duration}; {}.", waiting(messages))
+                format!("{subject} has had no consumer for {duration}; {}.", pending(messages))
             }
         }
     }
@@ -395,8 +395,8 @@ pub(super) fn counted(count: u64, noun: &str) -> String {
     format!("{} {noun}{}", with_commas(count), if count == 1 { "" } else { "s" })
 }
 
-fn waiting(messages: u64) -> String {
-    format!("{} {}", counted(messages, "message"), if messages == 1 { "waits" } else { "wait" })
+fn pending(messages: u64) -> String {
+    format!("{} {} pending", counted(messages, "message"), if messages == 1 { "is" } else { "are" })
 }
 
 fn rounded(duration: Duration) -> String {

@@ -23,8 +23,10 @@ const FIRST_SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
 pub(super) enum Sort {
     Rate,
-    Depth,
-    Lag,
+    #[value(alias = "lag")]
+    Pending,
+    #[value(alias = "depth")]
+    Stored,
     Consumers,
     DeadLetters,
     Fill,
@@ -36,8 +38,8 @@ impl Sort {
     fn parameter(self) -> &'static str {
         match self {
             Sort::Rate => "rate",
-            Sort::Depth => "depth",
-            Sort::Lag => "lag",
+            Sort::Pending => "lag",
+            Sort::Stored => "depth",
             Sort::Consumers => "consumers",
             Sort::DeadLetters => "deadLetters",
             Sort::Fill => "fill",

@@ -83,7 +83,7 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
             output::rows(
                 &client.options,
                 &depth["groups"],
-                &[("GROUP", "/group"), ("PENDING", "/pending"), ("SKIPPED", "/skipped")],
+                &[("GROUP", "/group"), ("READY", "/pending"), ("SKIPPED", "/skipped")],
             )
         }
         GroupCommand::List { queue } => client.list_by_offset(
@@ -93,8 +93,8 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
                 ("QUEUE", "/queueName"),
                 ("GROUP", "/name"),
                 ("STATE", "/state"),
-                ("LAG", "/totalLag"),
-                ("LAG (S)", "/maxTimeLag"),
+                ("PENDING", "/totalLag"),
+                ("OLDEST PENDING (S)", "/maxTimeLag"),
                 ("NO PROGRESS (S)", "/noProgressSeconds"),
                 ("LEASES", "/members"),
             ],

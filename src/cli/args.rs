@@ -39,7 +39,7 @@ pub(super) struct Options {
 
 #[derive(Subcommand)]
 pub(super) enum GroupCommand {
-    /// List groups with their lag
+    /// List groups with their pending messages
     List {
         /// List only those of this queue
         queue: Option<String>,

@@ -25,7 +25,7 @@ pub(super) const SERVICES: Layout = Layout {
     columns: &[
         ("SERVICE", "/service", text),
         ("CALLS/S", "/callsPerSecond", decimal),
-        ("FAILED/S", "/failuresPerSecond", decimal),
+        ("FAILURES/S", "/failuresPerSecond", decimal),
         ("APP ERRORS", "", application_errors),
         ("CANCELLED/S", "/cancelledPerSecond", decimal),
         ("WORKERS", "/workers", text),
@@ -45,7 +45,7 @@ pub(super) const WORKERS: Layout = Layout {
         ("CLIENT", "/client", text),
         ("STATE", "/avoided", worker_state),
         ("CALLS/S", "/callsPerSecond", decimal),
-        ("FAILED/S", "/failuresPerSecond", decimal),
+        ("FAILURES/S", "/failuresPerSecond", decimal),
         ("APP ERRORS", "", application_errors),
         ("CANCELLED/S", "/cancelledPerSecond", decimal),
         ("SLOTS", "", slots),
@@ -74,16 +74,16 @@ pub(super) const QUEUES: Layout = Layout {
     columns: &[
         ("QUEUE", "/queue", text),
         ("CLASS", "/class", text),
-        ("DEPTH", "/depth", text),
-        ("IN/S", "/pushedPerSecond", decimal),
-        ("OUT/S", "/poppedPerSecond", decimal),
+        ("PENDING", "/lag", text),
+        ("PUSHED/S", "/pushedPerSecond", decimal),
+        ("POPPED/S", "/poppedPerSecond", decimal),
         ("CONSUMERS", "/consumers", text),
-        ("LAG", "/lag", text),
         ("FILL", "/fill", percent),
-        ("DEAD", "/deadLetters", text),
+        ("DEAD LETTERS", "/deadLetters", text),
         ("REJECTED/S", "/rejectedPerSecond", decimal),
         ("DROPPED/S", "/droppedPerSecond", decimal),
-        ("WAIT", "/waitMs", milliseconds),
+        ("MEAN WAIT", "/waitMs", milliseconds),
+        ("STORED", "/depth", text),
     ],
 };
 
@@ -132,7 +132,7 @@ impl Listing {
         let inboxes = &response["inboxes"];
         if let Some(count @ 1..) = inboxes["count"].as_u64() {
             lines.push(format!(
-                "Inboxes: {count}, with depth {}, {} in/s and {} out/s.",
+                "Inboxes: {count}, with {} pending, {} pushed/s and {} popped/s.",
                 text(&inboxes["depth"]),
                 decimal(&inboxes["pushedPerSecond"]),
                 decimal(&inboxes["poppedPerSecond"]),

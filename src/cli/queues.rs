@@ -21,11 +21,11 @@ const INERT_OPTIONS: [&str; 4] =
 const EPHEMERAL_COLUMNS: &[Column] = &[
     ("QUEUE", "/queue"),
     ("TIER", "/tier"),
-    ("DEPTH", "/depth"),
+    ("PENDING", "/depth"),
     ("BYTES", "/bytes"),
     ("GROUPS", "/groups"),
-    ("IN/S", "/traffic/in"),
-    ("OUT/S", "/traffic/out"),
+    ("PUSHED/S", "/traffic/in"),
+    ("POPPED/S", "/traffic/out"),
     ("CONSUMERS", "/traffic/consumers"),
 ];
 const DURABLE_COLUMNS: &[Column] = &[
@@ -33,9 +33,9 @@ const DURABLE_COLUMNS: &[Column] = &[
     ("PARTITIONS", "/partitions"),
     ("PENDING", "/messages/pending"),
     ("LEASED", "/messages/processing"),
-    ("DEAD", "/messages/deadLetter"),
-    ("IN/S", "/traffic/in"),
-    ("OUT/S", "/traffic/out"),
+    ("DEAD LETTERS", "/messages/deadLetter"),
+    ("PUSHED/S", "/traffic/in"),
+    ("POPPED/S", "/traffic/out"),
     ("CONSUMERS", "/traffic/consumers"),
 ];
 
@@ -135,6 +135,7 @@ fn describe(client: &Client, name: &str) -> CliResult<Json> {
     let listing: Value = client.get(&format!("ephemeral/queues?limit=1&prefix={escaped}"))?;
     if listing["queues"][0]["queue"] == name {
         depth["options"] = listing["queues"][0]["options"].clone();
+        depth["depth"] = listing["queues"][0]["depth"].clone();
     }
     Ok(to_raw_value(&depth)?)
 }
@@ -148,14 +149,15 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
     let at = |pointer: &str| text(queue.pointer(pointer).unwrap_or(&Value::Null));
     let mut fields = vec![("Queue", format!("{name} ({})", activity::class(client)))];
     if client.options.ephemeral {
-        let dropped = ["bounds", "ttl", "retry"].map(|cause| text(&queue["drops"][cause]));
-        let [evicted, expired, failed] = dropped;
+        let dropped = ["bounds", "ttl", "retry", "abandoned"]
+            .map(|cause| format!("{cause} {}", text(&queue["drops"][cause])));
         fields.extend([
             ("Tier", at("/tier")),
-            ("Pending messages", at("/pending")),
+            ("Pending messages", at("/depth")),
+            ("Ready messages", at("/pending")),
             ("Bytes", at("/bytes")),
             ("Groups", elements(&queue["groups"]).len().to_string()),
-            ("Dropped", format!("{evicted} evicted, {expired} expired, {failed} out of retries")),
+            ("Dropped", dropped.join(", ")),
         ]);
     } else {
         let expired = ["dlq", "forwarded", "dropped"].map(|fate| text(&queue["expired"][fate]));
@@ -237,7 +239,7 @@ pub(super) fn show_group(client: &Client, queue: &str, group: &str) -> CliResult
         ("Group", group.to_owned()),
         ("Queue", queue.to_owned()),
         ("State", at("/state")),
-        ("Lag", at("/totalLag")),
+        ("Pending messages", at("/totalLag")),
         ("Oldest pending message", time("/maxTimeLag").unwrap_or_default()),
         ("No progress for", time("/noProgressSeconds").unwrap_or_default()),
         ("Last ack", json::decode(&response, "/lastAckAt").unwrap_or("none".to_owned())),

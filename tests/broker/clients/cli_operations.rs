@@ -85,11 +85,11 @@ fn queues_are_ranked_searched_and_purged() {
     ]);
     wait_for(&shell, "top", "c-full 2J (ephemeral)");
     for (line, expected) in [
-        ("top --sort depth", "b-large c-full a-small"),
+        ("top --sort pending", "b-large c-full a-small"),
         ("top --sort fill -n 1", "c-full"),
         ("top --search LARG", "b-large"),
         ("top --class durable", ""),
-        ("queue list -e --sort depth -n 2", "b-large c-full"),
+        ("queue list -e --sort stored -n 2", "b-large c-full"),
         ("queue list -e --search mal", "a-small"),
         ("queue list -e", "a-small b-large c-full"),
     ] {
@@ -107,6 +107,28 @@ fn queues_are_ranked_searched_and_purged() {
         ("queue purge -e missing -y", 3, ""),
         ("pop -e b-large", 3, "no messages"),
     ]);
+}
+
+#[test]
+fn pending_includes_leased_messages_in_every_command() {
+    let broker = BrokerBuilder::any().start();
+    let shell = Shell::at(&broker);
+    shell.run(&[("queue configure -e jobs leaseSeconds=600", 0, "")]);
+    shell.run(&[("push -e jobs < 1\n2\n3", 0, "")]);
+    broker.plain_client().get("/api/v1/ephemeral/pop?queue=jobs&group=g&batch=1").expect(200);
+    for (line, expected) in [
+        ("queue show -e jobs", "Pending messages 3 Ready messages 2"),
+        ("queue list -e", "TIER PENDING"),
+        ("queue list -e", "jobs declared 3"),
+        ("group list -e jobs", "READY SKIPPED g 2"),
+        ("top", "CLASS PENDING"),
+        ("top", "jobs ephemeral 3"),
+    ] {
+        eventually(&format!("`{line}` shows {expected}"), || {
+            let text = shell.run(&[(line, 0, "")]).replace(':', "");
+            Vec::from_iter(text.split_whitespace()).join(" ").contains(expected)
+        });
+    }
 }
 
 #[test]

@@ -15,6 +15,7 @@ import time
 from urllib.parse import quote
 from urllib.request import Request, urlopen
 
+from dashboard_charts import check_time_axis
 from dashboard_forms import FormChecks
 from dashboard_scenario import CLIENTS, SERVICE_WORKERS, WORKER_ERROR, Client, scenario
 from dashboard_services import HANDLER_ERROR, PROBLEMS, SLOW_HOST, services
@@ -218,11 +219,16 @@ def check_queue_activity():
     sort_by("Fill", "telemetry")
     sort_by("Consumers", "pricing")
     visit("ephemeral/pricing", "Messages/s")
-    see_value("In/s", "^[1-9]")
+    see_value("Pushed/s", "^[1-9]")
     see_value("Consumers", f"^{SERVICE_WORKERS}$")
     visit("durable", "of 63")
     sort_by("Dead letters", "payments")
-    sort_by("Lag", "orders")
+    expect(row("payments").locator("td").nth(1)).to_have_text("0")
+    sort_by("Pending", "orders")
+    visit("durable/payments", "Stored")
+    for name, count in {"Pending": 0, "Stored": 140, "Dead letters": 140, "Dropped": 0}.items():
+        see_value(name, rf"^{count}\s*$")
+    expect(chart("Pending messages")).to_contain_text(re.compile(r"pending\s*0$"))
 
 
 def check_stuck_group():
@@ -400,6 +406,7 @@ with sync_playwright() as playwright:
     page.on("console", lambda message: "Content Security" in message.text and errors.append(message.text))
     try:
         check_login()
+        check_time_axis(page)
         check_queue_lifecycle()
         FormChecks(page, api, act, see, visit).run()
         check_durable_data()

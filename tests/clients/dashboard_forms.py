@@ -49,7 +49,7 @@ class FormChecks:
         self.close()
 
         self.api("ephemeral/push", {"queue": "limited", "messages": [{"payload": 1}]})
-        self.visit("ephemeral/limited", "Depth")
+        self.visit("ephemeral/limited", "Pending")
         self.act("Configure", retryLimit="7", maxBytes="1.5")
         [queue] = self.api("ephemeral/queues")["queues"]
         assert queue["declaredOptions"]["ttlMs"] is None, "the policy is not copied into the queue"

@@ -47,15 +47,16 @@ export const Unreachable = ({ brokers }) =>
 
 /** `sort` is the order that a click on the heading selects, and `only` the class that has the value. */
 const COLUMNS = [
-  { heading: "Depth", sort: "depth", cell: (row) => number(row.depth) },
-  { heading: "Lag", sort: "lag", cell: (row) => number(row.lag) },
-  { heading: "In/s", sort: "rate", cell: (row) => number(row.pushedPerSecond) },
-  { heading: "Out/s", sort: "rate", cell: (row) => number(row.poppedPerSecond) },
+  // The row of the inboxes has only `depth`, which equals `lag` in ephemeral queues.
+  { heading: "Pending", sort: "lag", cell: (row) => number(row.lag ?? row.depth) },
+  { heading: "Pushed/s", sort: "rate", cell: (row) => number(row.pushedPerSecond) },
+  { heading: "Popped/s", sort: "rate", cell: (row) => number(row.poppedPerSecond) },
   { heading: "Rejected/s", cell: (row) => number(row.rejectedPerSecond, "bad") },
-  { heading: "Dropped/s", only: "ephemeral", cell: (row) => number(row.droppedPerSecond, "warning") },
+  { heading: "Dropped/s", cell: (row) => number(row.droppedPerSecond, "warning") },
   { heading: "Consumers", sort: "consumers", cell: (row) => number(row.consumers) },
   { heading: "Dead letters", sort: "deadLetters", only: "durable", cell: (row) => number(row.deadLetters, "bad") },
-  { heading: "Wait", only: "ephemeral", cell: (row) => duration(row.waitMs) },
+  { heading: "Stored", sort: "depth", only: "durable", cell: (row) => number(row.depth) },
+  { heading: "Mean wait", only: "ephemeral", cell: (row) => duration(row.waitMs) },
   { heading: "Fill", sort: "fill", cell: (row) => row.queue && html`<${Fill} ...${row} />` },
 ];
 
@@ -97,11 +98,9 @@ export function BusiestQueues() {
   return html`<${ActivityTable} ...${queueTable()} rows=${data.queues} />`;
 }
 
-export const QueueList = ({
-  section,
-  search,
-}) => html`<${ActivityList} id=${section} search=${search} field="queues" table=${queueTable(section)}
-  load=${(query) => loadQueues({ class: section, ...query })} empty=${NO_QUEUES} />`;
+export const QueueList = ({ section, search }) =>
+  html`<${ActivityList} id=${section} search=${search} field="queues" table=${queueTable(section)}
+    load=${(query) => loadQueues({ class: section, ...query })} empty=${NO_QUEUES} />`;
 
 /** Sorts and pages the array `field` of `load`'s result. `table` has the columns of an `ActivityTable`. */
 export function ActivityList({ id, search, load, field, table, empty }) {
@@ -144,8 +143,8 @@ export function activityStats(row) {
   return {
     ...(row.fill != null && { Fill: html`<${Fill} ...${row} />` }),
     Consumers: row.consumers,
-    "In/s": rounded(row.pushedPerSecond),
-    "Out/s": rounded(row.poppedPerSecond),
+    "Pushed/s": rounded(row.pushedPerSecond),
+    "Popped/s": rounded(row.poppedPerSecond),
     Rejected: totalAndRate(row, "rejected", "bad"),
     Dropped: totalAndRate(row, "dropped", "warning"),
     ...(row.waitMs != null && { "Mean wait": duration(row.waitMs) }),
@@ -158,10 +157,10 @@ export function History({ activity: { data, error } }) {
   if (points.length < 2) return html`<p class="card empty">No recent history.</p>`;
   const wait = { series: { mean: (point) => point.waitMs }, format: chartDuration };
   const charts = {
+    "Pending messages": { series: { pending: (point) => point.lag } },
     "Messages/s": rateChart(["pushed", "popped", "rejected", "dropped"]),
-    Depth: { series: { depth: (point) => point.depth } },
     Consumers: { series: { consumers: (point) => point.consumers } },
-    ...(points.some((point) => point.waitMs != null) && { "Wait for a consumer": wait }),
+    ...(points.some((point) => point.waitMs != null) && { "Mean wait for a consumer": wait }),
   };
   return html`<${Charts} charts=${charts} points=${points} />`;
 }

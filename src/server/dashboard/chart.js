@@ -12,7 +12,6 @@ const FAILURE_COLORS = {
   rejected: "#ef4444",
   cancelled: "#f59e0b",
   dropped: "#f59e0b",
-  gaps: "#f59e0b",
 };
 const CHART_HEIGHT = 150;
 const AXIS = { stroke: "#7b8494", grid: { stroke: "#7b849422", width: 1 }, ticks: { show: false } };
@@ -23,6 +22,8 @@ const TIME_FORMATS = [
   [60, "{HH}:{mm}"],
   [0, "{HH}:{mm}:{ss}"],
 ];
+/** The distances between ticks, in seconds. uPlot's own include fractions, and skip from 1 to 5 minutes. */
+const TIME_STEPS = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21_600, 43_200, 86_400, 172_800, 345_600];
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
 const RANGES = {
@@ -61,6 +62,12 @@ function isolatedPoints(chart, index) {
   return [...values.keys()].filter((at) => values[at] != null && values[at - 1] == null && values[at + 1] == null);
 }
 
+/** A narrow axis may have room for only one round time, which gives no scale. Its ends are then labelled instead. */
+const atLeastTwo = (findTicks) => (chart, axis, min, max, step, space) => {
+  const ticks = findTicks(chart, axis, min, max, step, space);
+  return ticks.length < 2 ? [min, max] : ticks;
+};
+
 /** `series` maps labels to functions of a point. `span` has the first and last time on the axis, in seconds. */
 function Chart({ title, points, span, series, format = compact.format }) {
   const container = useRef();
@@ -77,18 +84,19 @@ function Chart({ title, points, span, series, format = compact.format }) {
     });
     const options = {
       ...size(),
-      padding: [10, 26, 0, 0],
+      padding: [10, 34, 0, 0],
       series: [{ class: "hidden" }, ...lines],
       scales: {
         x: { range: (_chart, min, max) => [min, max] },
         y: { range: (_chart, _min, max) => [0, max * 1.1 || 1] },
       },
       axes: [
-        { ...AXIS, size: 24, space: 72, values: TIME_FORMATS },
+        { ...AXIS, size: 24, space: 72, incrs: TIME_STEPS, values: TIME_FORMATS },
         { ...AXIS, size: 66, space: 24, values: (_, ticks) => ticks.map((tick) => format(tick)) },
       ],
     };
     plot.current = new uPlot(options, [], container.current);
+    plot.current.axes[0].splits = atLeastTwo(plot.current.axes[0].splits);
     const observer = new ResizeObserver(() => plot.current.setSize(size()));
     observer.observe(container.current);
     return () => {

@@ -18,7 +18,7 @@ const STATES = {
     tone: "warning",
     meaning: "The group is making progress, but its oldest pending message is old. Add workers.",
   },
-  Stable: { tone: "good", meaning: "The group has no lag, or is making progress." },
+  Stable: { tone: "good", meaning: "The group has no pending messages, or is making progress." },
 };
 
 const state = (row) =>
@@ -69,7 +69,7 @@ export const Groups = ({ queue }) => html`<${Listing} byOffset
     Group: (row) => html`<a href=${url`#/groups/${row.name}/${row.queueName}`}>${row.name}</a>`,
     ...(!queue && { Queue: queueLink }),
     State: state,
-    Lag: "totalLag",
+    Pending: "totalLag",
     Leases: "members",
     "Oldest pending": (row) => whileLagging(row, row.maxTimeLag),
     "Last ack": (row) => time(row.lastAckAt),
@@ -98,7 +98,7 @@ export function Group({ name, tab: queue }) {
   if (!data) return html`<${Header} title=${name} /><${Pending} error=${error} />`;
   const stats = {
     State: state(data),
-    Lag: data.totalLag,
+    Pending: data.totalLag,
     "Oldest pending": whileLagging(data, data.maxTimeLag),
     "No progress for": whileLagging(data, data.noProgressSeconds),
     "Last ack": ago(data.lastAckAt),

@@ -23,16 +23,12 @@ const CLASSES = {
   durable: {
     title: "Durable queues",
     async load(queue) {
-      const { totals, retainedBytes, statsAge } = await get(url`resources/queues/${queue}?limit=1`);
+      const row = await get(url`resources/queues/${queue}?limit=1`);
+      const counts = Object.entries(countColumns("totals")).map(([name, read]) => [name, read(row)]);
       return {
-        stats: {
-          Pending: totals.pending,
-          Leased: totals.processing,
-          "Dead letters": totals.deadLetter,
-          Stored: totals.total,
-          Bytes: retainedBytes,
-          ...(statsAge !== undefined && { "Age of counts (s)": statsAge }),
-        },
+        ...Object.fromEntries(counts),
+        Bytes: row.retainedBytes,
+        ...(row.statsAge !== undefined && { "Age of counts (s)": row.statsAge }),
       };
     },
     push: (item) => call("POST", "push", { items: [item] }),
@@ -54,17 +50,9 @@ const CLASSES = {
     async load(queue) {
       const [row] = (await get(url`ephemeral/queues?limit=1&prefix=${queue}`)).queues;
       if (row?.queue !== queue) throw new Error("The queue does not exist, or was removed while idle.");
-      const { depth, bytes, drops } = row;
-      return {
-        stats: {
-          Depth: depth,
-          Bytes: bytes,
-          ...(drops.bounds > 0 && { "Dropped: full": drops.bounds }),
-          ...(drops.ttl > 0 && { "Dropped: TTL": drops.ttl }),
-          ...(drops.retry > 0 && { "Dropped: retries": drops.retry }),
-          ...(drops.abandoned > 0 && { "Dropped: abandoned": drops.abandoned }),
-        },
-      };
+      const causes = Object.entries(row.drops).filter(([, count]) => count > 0);
+      const drops = causes.map(([cause, count]) => [`Dropped: ${cause}`, count]);
+      return { Pending: row.depth, Bytes: row.bytes, ...Object.fromEntries(drops) };
     },
     push: ({ payload, ...target }) => call("POST", "ephemeral/push", { ...target, messages: [{ payload }] }),
     remove: (queue) => call("DELETE", url`ephemeral/queue/${queue}`),
@@ -72,12 +60,12 @@ const CLASSES = {
       History,
       Partitions: ({ queue }) =>
         arrayListing(queue, "partitions", {
-          columns: { Partition: "partition", Pending: "pending", Bytes: "bytes" },
+          columns: { Partition: "partition", Ready: "pending", Bytes: "bytes" },
           empty: "No partitions.",
         }),
       Groups: ({ queue }) =>
         arrayListing(queue, "groups", {
-          columns: { Group: "group", Pending: "pending", Skipped: "skipped" },
+          columns: { Group: "group", Ready: "pending", Skipped: "skipped" },
           actions: ({
             group,
           }) => html`<${Action} label="Delete" destructive run=${() => call("DELETE", url`ephemeral/queues/${queue}/groups/${group}`)}>
@@ -119,7 +107,7 @@ export function Queue({ section, name, tab = "History" }) {
         <p>The queue <b>${name}</b> will be deleted with all its messages and groups.</p>
       <//>
     <//>
-    <${Stats} values=${{ ...data.stats, ...activityStats(activity.data) }} />
+    <${Stats} values=${{ ...data, ...activityStats(activity.data) }} />
     <${Links} label="Queue" links=${Object.fromEntries(links)} current=${tab} />
     <${Object.hasOwn(tabs, tab) ? tabs[tab] : History} queue=${name} activity=${activity} />`;
 }

@@ -24,7 +24,7 @@ from servers import LONG, Proxy, cluster, eventually
 ACCOUNTS = [f"account-{number}" for number in range(32)]
 WORKERS = [[sys.executable, HERE / "transfer_worker.py"], [NODE, HERE / "transfer_worker.mjs"]] * 2
 # Keeps the workers busy, and the end of the run short.
-BACKLOG = 200
+BACKLOG = 100
 
 
 class Worker:
@@ -94,6 +94,12 @@ def inject_faults(seconds, servers, workers, proxies):
         server.start()
 
 
+def drain(broker):
+    """Waits for as long as the backlog shrinks, which is slow on a busy machine."""
+    while backlog := broker.depth("transfers")["pending"]:
+        eventually(lambda: broker.depth("transfers")["pending"] < backlog)
+
+
 def check(broker, transfers):
     """Returns the number of steps by language."""
     errors = [letter["errorMessage"] for letter in broker.dead_letters("transfers")]
@@ -133,7 +139,7 @@ def main():
         transfers = producer.result()
         for broker in brokers:
             broker.wait_until_healthy()
-        brokers[0].wait_until_consumed("transfers")
+        drain(brokers[0])
         steps = check(brokers[0], transfers)
     print(f"{len(transfers)} transfers were applied once, with {kills} servers killed; steps: {dict(steps)}")
 

@@ -1,0 +1,173 @@
+"""Tests what only the Python library has: typed jobs, event loops, forks and the interpreter's exit."""
+
+import asyncio
+import os
+import subprocess
+import sys
+import threading
+from datetime import date
+from textwrap import dedent
+
+import pytest
+from pydantic import BaseModel
+from queen_rpc import Client, EphemeralJob, Job, QueenError, SyncClient
+from servers import LONG, eventually
+from test_workers import paused
+
+
+class Order(BaseModel, strict=True):
+    due: date
+
+
+@pytest.fixture
+def client(broker):
+    with SyncClient(broker.url) as client:
+        yield client
+
+
+def test_annotation_validates_payloads(client, broker, queue, name):
+    orders = []
+
+    def durable(job: Job[Order]):
+        orders.append(job.payload)
+
+    async def ephemeral(job: "EphemeralJob[list[Order]]"):
+        orders.extend(job.payload)
+
+    order = Order(due=date(2030, 1, 2))
+    client.push_many(queue, [{"payload": {"due": "secret"}}, {"payload": order}], timeout=LONG)
+    client.ephemeral.push(name, [order], timeout=LONG)
+    client.work(queue, durable, concurrency=1)
+    client.ephemeral.work(name, ephemeral, concurrency=1)
+    eventually(lambda: len(orders) == 2)
+    assert orders == [order, order]
+    [letter] = broker.dead_letters(queue)
+    assert letter["errorMessage"].startswith("invalid payload: due: ")
+    assert "secret" not in letter["errorMessage"]
+
+
+def test_unusual_endings_fail_only_their_job(client, broker, queue):
+    def handler(job):
+        if job.payload == 3:
+            return (part for part in ())
+        raise [SystemExit, StopIteration, asyncio.CancelledError][job.payload]
+
+    with pytest.raises(TypeError):
+        client.work(queue, lambda payload, context: None, concurrency=1)
+    client.push_many(queue, [{"payload": number} for number in range(4)], timeout=LONG)
+    client.work(queue, handler, concurrency=1)
+    broker.wait_until_consumed(queue)
+    assert len(broker.dead_letters(queue)) == 4
+
+
+def test_read_that_meets_a_pause_spends_no_retry(client, broker, queue, name, caplog):
+    client.work(queue, lambda job: job.put(name, "key", client.kv.get(name, "key", 0) + 1, ttl=None), concurrency=1)
+    with paused(broker, "kv"):
+        client.push(queue, 1, timeout=LONG)
+        eventually(lambda: "kv_disabled" in caplog.text)
+    broker.wait_until_consumed(queue)
+    assert not broker.dead_letters(queue)
+    assert broker.value(name, "key") == 1
+    assert sum("kv_disabled" in message for message in caplog.messages) == 1
+
+
+def test_job_that_closes_its_client_commits_and_takes_no_later_writes(broker, queue, name):
+    client, jobs = Client(broker.url), []
+
+    async def handler(job):
+        jobs.append(job)
+        await client.close(LONG)
+        job.put(name, "key", 1, ttl=None)
+
+    async def main():
+        await client.work(queue, handler, concurrency=1)
+        await client.push(queue, 1, timeout=LONG)
+        await client.run()
+
+    asyncio.run(main())
+    assert broker.value(name, "key") == 1
+    with pytest.raises(QueenError, match="the job has ended"):
+        jobs[0].push(queue, 2)
+
+
+def test_timeout_holds_while_the_loop_is_blocked(client, name):
+    barrier = threading.Barrier(2, timeout=LONG)
+
+    async def block(_job):
+        barrier.wait()
+        barrier.wait()
+
+    client.ephemeral.push(name, 1, timeout=LONG)
+    starting = threading.Thread(target=lambda: client.ephemeral.work(name, block, concurrency=1))
+    starting.start()
+    barrier.wait()
+    with pytest.raises(QueenError, match="outcome_unknown"):
+        client.kv.put(name, "key", 1, ttl=60, timeout=0.01)
+    barrier.wait()
+    starting.join()
+
+
+# Each pushes twice, and none closes its client.
+PROGRAMS = {
+    "repeated_run": """
+        client = Client()
+        asyncio.run(client.publish(name, 1, timeout=60))
+        assert "aiohttp" not in sys.modules
+        asyncio.run(push(client))
+        asyncio.run(push(client))
+    """,
+    "exit": """
+        import concurrent.futures.thread
+        push(SyncClient())
+        atexit.register(push, SyncClient(os.environ["QUEEN_URL"].replace("127.0.0.1", "localhost")))
+    """,
+    "fork": """
+        client = SyncClient()
+        kv = client.kv
+        kv.put(name, "key", 1, ttl=None, timeout=60)
+        [inherited] = next(iter(client._client._connections.values())).http.pool.sockets
+        if not os.fork():
+            assert not stat.S_ISSOCK(os.fstat(inherited.fileno()).st_mode)
+            assert kv.get(name, "key", timeout=60) == 1
+        else:
+            os.wait()
+        push(client)
+    """,
+    "django_async_view": """
+        from asgiref.sync import async_to_sync
+        client = Client()
+        for _ in range(2):
+            async_to_sync(client.push)(name, 1, timeout=60)
+    """,
+    "uvicorn": """
+        import uvicorn
+        client = Client()
+        async def application(scope, receive, send):
+            await receive()
+            await send({"type": "lifespan.startup.complete"})
+            while not server.started:
+                await asyncio.sleep(0.01)
+            await client.work(name, lambda job: setattr(server, "should_exit", True), concurrency=1, group="g")
+            await push(client)
+            await receive()
+            await push(client)
+            await send({"type": "lifespan.shutdown.complete"})
+        server = uvicorn.Server(uvicorn.Config(application, port=0, lifespan="on", log_level="warning"))
+        server.run()
+    """,
+}
+PREAMBLE = """
+import asyncio, atexit, os, stat, sys
+from queen_rpc import Client, SyncClient
+name = sys.argv[1]
+push = lambda client: client.push(name, 1, timeout=60)
+"""
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_program_pushes_and_exits_without_warnings(broker, name, program):
+    command = [sys.executable, "-Wignore::DeprecationWarning", "-c", PREAMBLE + dedent(PROGRAMS[program]), name]
+    env = os.environ | {"QUEEN_URL": broker.url, "no_proxy": "*"}
+    result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=2 * LONG)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert len(broker.api("GET", f"pop/queue/{name}")["messages"]) == 2

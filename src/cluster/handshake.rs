@@ -1,15 +1,15 @@
 //! Upgrades an HTTP connection to a peer link, with mutual proof of the cluster secret.
 //!
 //! ```text
-//! dialer    GET /internal/v1/peer, x-queen-peer: hex(nonce A, MAC("hello", A))
-//! listener  101 Switching Protocols, then nonce B, MAC("accept", A, B)
+//! dialer    GET /internal/v1/peer, upgrade: its versions, x-queen-peer: hex(nonce A, MAC("hello", A))
+//! listener  101 Switching Protocols, then the highest common version, nonce B, MAC("accept", A, B)
 //! dialer    MAC("confirm", A, B)
 //! ```
 //!
-//! Every MAC is an HMAC-SHA256 that also covers the protocol version and the listener's incarnation
-//! (the id of its current run), so another process at the same address fails the handshake. The
-//! first MAC can be replayed; it only keeps unauthenticated clients from upgrading a connection and
-//! so escaping the limits of the HTTP server.
+//! Every MAC is an HMAC-SHA256 that also covers the versions sent so far, which prevents a downgrade,
+//! and the listener's incarnation (the id of its current run), so another process at the same address
+//! fails the handshake. The first MAC can be replayed; it only keeps unauthenticated clients from
+//! upgrading a connection and so escaping the limits of the HTTP server.
 //!
 //! With TLS, the last two MACs also cover the session's channel binding. That rules out a man in
 //! the middle, so the dialer need not verify the certificate. Without TLS, later traffic is neither
@@ -17,6 +17,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::ops::RangeInclusive;
 use std::sync::{Once, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -40,16 +41,29 @@ pub(super) const TLS_PREFIX: &str = "https://";
 const HEADER: &str = "x-queen-peer";
 /// The number of the dialing broker, which selects its share of the response budget.
 const BROKER_HEADER: &str = "x-queen-member";
-const PROTOCOL: &str = "queen-peer/4";
 const SWITCHING_PROTOCOLS: &[u8] =
-    b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer/4\r\n\r\n";
+    b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer\r\n\r\n";
 
 const NONCE_BYTES: usize = 16;
 const MAC_BYTES: usize = 32;
 
+/// The versions of the peer protocol that this broker supports. A release that adds a message raises
+/// the end, and keeps the version of the previous release (docs/internals/contributing.md).
+const VERSIONS: RangeInclusive<u16> = 4..=4;
+
+/// Lists `versions` as the value of an `upgrade` header.
+fn offer(versions: RangeInclusive<u16>) -> String {
+    Vec::from_iter(versions.map(|version| format!("queen-peer/{version}"))).join(", ")
+}
+
+fn highest_common(offer: &str, versions: RangeInclusive<u16>) -> Option<u16> {
+    let parse = |protocol: &str| protocol.trim().strip_prefix("queen-peer/")?.parse().ok();
+    offer.split(',').filter_map(parse).filter(|version| versions.contains(version)).max()
+}
+
 impl Cluster {
     /// Checks a request for [`PEER_PATH`](super::PEER_PATH). Returns `None` unless it was signed
-    /// with the cluster secret for this incarnation.
+    /// with the cluster secret for this incarnation, and offers a supported version.
     pub fn authenticate(&self, head: &Head<'_>) -> Option<Handshake> {
         Handshake::from_hello(&self.state().view.as_ref()?.secret, &self.incarnation, head)
     }
@@ -58,24 +72,32 @@ impl Cluster {
 /// A handshake in progress.
 pub struct Handshake {
     key: hmac::Key,
-    /// The protocol, the listener's incarnation and the nonces so far.
+    /// The offer, the listener's incarnation, and the nonces and the chosen version so far.
     transcript: Vec<u8>,
     pub(super) dialer: PeerSlot,
+    /// The version of the link, or 0 until it is chosen.
+    pub(super) version: u16,
 }
 
 impl Handshake {
     fn new(
         secret: &Secret,
-        protocol: &str,
+        offer: &str,
         listener: &str,
         dialer: BrokerNumber,
         nonce: &[u8],
     ) -> Handshake {
         Handshake {
             key: hmac::Key::new(hmac::HMAC_SHA256, &secret.0),
-            transcript: [format!(" {protocol} {listener} ").as_bytes(), nonce].concat(),
+            transcript: [format!(" {offer} {listener} ").as_bytes(), nonce].concat(),
             dialer: PeerSlot::of(dialer),
+            version: 0,
         }
+    }
+
+    fn choose(&mut self, version: u16) {
+        self.version = version;
+        self.transcript.extend(version.to_be_bytes());
     }
 
     fn sign(&self, label: &str) -> hmac::Tag {
@@ -98,21 +120,23 @@ impl Handshake {
         let (nonce, mac) = hello.split_at_checked(NONCE_BYTES)?;
         let dialer =
             head.field(BROKER_HEADER).and_then(|text| str::from_utf8(text).ok()?.parse().ok());
-        let protocol = head.field("upgrade").map_or(Ok(PROTOCOL), str::from_utf8).ok()?;
-        let handshake =
-            Handshake::new(secret, protocol, incarnation, dialer.unwrap_or_default(), nonce);
+        let offered = str::from_utf8(head.field("upgrade")?).ok()?;
+        let mut handshake =
+            Handshake::new(secret, offered, incarnation, dialer.unwrap_or_default(), nonce);
         handshake.verify("hello", mac).ok()?;
-        if protocol != PROTOCOL {
+        let Some(version) = highest_common(offered, VERSIONS) else {
             // The peer retries for as long as it runs.
             static LOGGED: Once = Once::new();
             LOGGED.call_once(|| {
                 tracing::error!(
-                    "rejecting links from a broker that uses the protocol {protocol}, because this \
-                     one uses {PROTOCOL}. Stop all brokers, and start them with the same release"
+                    "rejecting links from a broker that supports {offered}, because this one \
+                     supports only {}. Upgrade one release at a time, or stop all brokers first",
+                    offer(VERSIONS)
                 );
             });
             return None;
-        }
+        };
+        handshake.choose(version);
         Some(handshake)
     }
 
@@ -123,7 +147,8 @@ impl Handshake {
         if let Some(tls) = stream.tls() {
             self.transcript.extend(tls.channel_binding()?);
         }
-        let response = [SWITCHING_PROTOCOLS, &nonce, self.sign("accept").as_ref()].concat();
+        let (version, proof) = (self.version.to_be_bytes(), self.sign("accept"));
+        let response = [SWITCHING_PROTOCOLS, &version, &nonce, proof.as_ref()].concat();
         stream.write_all(response[..].into()).await.0?;
         let mut mac = BytesMut::with_capacity(MAC_BYTES);
         while let missing @ 1.. = MAC_BYTES - mac.len() {
@@ -140,12 +165,12 @@ impl Handshake {
 }
 
 /// Connects to `peer` and runs the dialer's side. Blocks for the name lookup, and then for up to
-/// `timeout` per step.
+/// `timeout` per step. Returns the connection and its protocol version.
 pub(super) fn dial(
     peer: &BrokerInfo,
     view: &View,
     timeout: Duration,
-) -> io::Result<BlockingStream> {
+) -> io::Result<(BlockingStream, u16)> {
     let addresses = peer.address.trim_start_matches(TLS_PREFIX).to_socket_addrs()?;
     upgrade(connect(addresses, timeout)?, peer, view, timeout)
 }
@@ -155,7 +180,7 @@ fn upgrade(
     peer: &BrokerInfo,
     view: &View,
     timeout: Duration,
-) -> io::Result<BlockingStream> {
+) -> io::Result<(BlockingStream, u16)> {
     let tls_address = peer.address.strip_prefix(TLS_PREFIX);
     let address = tls_address.unwrap_or(&peer.address);
     socket.set_nodelay(true)?;
@@ -165,11 +190,12 @@ fn upgrade(
 
     let nonce = random::<NONCE_BYTES>();
     let broker = view.placement.local.unwrap_or_default();
-    let mut handshake = Handshake::new(&view.secret, PROTOCOL, &peer.incarnation, broker, &nonce);
+    let offer = offer(VERSIONS);
+    let mut handshake = Handshake::new(&view.secret, &offer, &peer.incarnation, broker, &nonce);
     let hello = [&nonce, handshake.sign("hello").as_ref()].concat();
     let hello: String = hello.iter().map(|byte| format!("{byte:02x}")).collect();
     let request = format!(
-        "GET {PEER_PATH} HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: {PROTOCOL}\r\n\
+        "GET {PEER_PATH} HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: {offer}\r\n\
          {HEADER}: {hello}\r\n{BROKER_HEADER}: {broker}\r\n\r\n"
     );
     stream.write_all(request.as_bytes())?;
@@ -180,12 +206,13 @@ fn upgrade(
              incompatible release",
         ));
     }
+    handshake.choose(u16::from_be_bytes(read(&mut stream)?));
     handshake.transcript.extend(read::<NONCE_BYTES>(&mut stream)?);
     handshake.transcript.extend(stream.channel_binding()?.iter().flatten());
     handshake.verify("accept", &read::<MAC_BYTES>(&mut stream)?)?;
     stream.write_all(handshake.sign("confirm").as_ref())?;
     stream.socket.set_read_timeout(None)?;
-    Ok(stream)
+    Ok((stream, handshake.version))
 }
 
 /// Whether [`dial`] succeeds, if the name lookup is also limited to `timeout`.
@@ -225,5 +252,18 @@ fn read<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
             Err(io::ErrorKind::TimedOut.into())
         }
         result => result.map(|()| bytes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_ends_choose_the_highest_common_version() {
+        for (other, expected) in [(4..=9, Some(9)), (9..=12, Some(10)), (4..=7, None)] {
+            assert_eq!(highest_common(&offer(8..=10), other.clone()), expected);
+            assert_eq!(highest_common(&offer(other), 8..=10), expected);
+        }
     }
 }

@@ -39,9 +39,13 @@ impl<'a> Dialer<'a> {
     }
 
     fn send_hello(&self) -> Client {
+        self.send_hello_with_offer(self.protocol)
+    }
+
+    fn send_hello_with_offer(&self, offer: &str) -> Client {
         let hello = NONCE.into_iter().chain(self.mac("hello", &[]));
         let hello: String = hello.map(|byte| format!("{byte:02x}")).collect();
-        let client = self.broker.plain_client().with_header("upgrade", self.protocol);
+        let client = self.broker.plain_client().with_header("upgrade", offer);
         let mut client = client.with_header("x-queen-peer", &hello);
         client.send("GET", PEER_PATH, None);
         client
@@ -54,8 +58,10 @@ impl<'a> Dialer<'a> {
         while !head.ends_with(b"\r\n\r\n") {
             head.extend(read::<1>(&client));
         }
-        assert!(head.starts_with(b"HTTP/1.1 101 "));
-        let challenge = read::<16>(&client);
+        // Released brokers accept only these bytes.
+        assert_eq!(head, b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer\r\n\r\n");
+        let challenge = read::<18>(&client);
+        assert_eq!(challenge[..2], [0, 4], "the version precedes the nonce");
         assert_eq!(self.mac("accept", &challenge), read::<32>(&client));
         (client, self.mac("confirm", &challenge))
     }
@@ -106,14 +112,24 @@ fn peers_without_the_secret_are_rejected() {
 }
 
 #[test]
-fn peer_with_another_protocol_version_is_rejected_and_logged() {
+fn later_release_gets_the_common_version_unless_its_offer_was_altered() {
+    const RESPONSE: u8 = 2;
+    let pair = Pair::start();
+    let protocol = "queen-peer/3, queen-peer/4, queen-peer/999";
+    let dialer = Dialer { protocol, ..Dialer::new(&pair.leader, &pair.database) };
+    assert_eq!(next_tag(&dialer.send(&request(b""))), Some(RESPONSE));
+    dialer.send_hello_with_offer("queen-peer/4").read().expect(403);
+}
+
+#[test]
+fn peer_without_a_common_version_is_rejected_and_logged() {
     let pair = Pair::start();
     let old = || Dialer { protocol: "queen-peer/2", ..Dialer::new(&pair.leader, &pair.database) };
     let stranger = Dialer { protocol: "queen-peer/1", secret: vec![0; 32], ..old() };
     for dialer in [stranger, old()] {
         dialer.send_hello().read().expect(403);
     }
-    let error = "uses the protocol queen-peer/2, because this one uses queen-peer/4";
+    let error = "supports queen-peer/2, because this one supports only queen-peer/4";
     eventually("the versions are logged", || pair.leader.output().contains(error));
 }
 

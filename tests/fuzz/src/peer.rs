@@ -40,7 +40,13 @@ pub(crate) fn checks() -> Vec<Check> {
         rejection: None,
     };
     vec![
-        Check::new(hello, [format!("GET / HTTP/1.0\r\nx-queen-peer: {}\r\n\r\n", "a0".repeat(48))]),
+        Check::new(
+            hello,
+            [format!(
+                "GET / HTTP/1.0\r\nupgrade: queen-peer/4\r\nx-queen-peer: {}\r\n\r\n",
+                "a0".repeat(48)
+            )],
+        ),
         Check::new(frames, streams),
         Check::new(
             |data| _ = is_valid_payload(data),

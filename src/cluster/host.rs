@@ -8,8 +8,9 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::link::{CHUNK_BYTES, Link};
+use super::view::BrokerInfo;
 use super::{LinkEvent, MessageLink, PeerRequest, PeerResponse, frame};
-use queen_types::{BrokerNumber, BufferBudgets, LogGroup, RequestId, TenantId};
+use queen_types::{BufferBudgets, LogGroup, RequestId, TenantId};
 
 /// The callbacks through which forwarding uses the server on one core.
 pub trait Host {
@@ -88,7 +89,7 @@ pub enum LeaderError {
 }
 
 /// Reports a new link to `host`, and returns its id.
-pub(super) fn open_link(link: &Rc<Link>, broker: Option<BrokerNumber>, host: &dyn Host) -> u32 {
+pub(super) fn open_link(link: &Rc<Link>, broker: Option<&BrokerInfo>, host: &dyn Host) -> u32 {
     let link = MessageLink::new(link, broker);
     let id = link.id;
     host.on_link_event(LinkEvent::Opened(link));

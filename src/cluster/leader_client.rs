@@ -354,7 +354,7 @@ impl LeaderClient {
         }
         // Without the database there is no election to wait for.
         let may_retry = waited < REROUTE_TIMEOUT && state.heartbeat_error.is_none();
-        match self.link() {
+        match self.link().filter(|link| !link.is_stalled(now)) {
             Some(link) if pending.first_rejected_at.is_none() => Action::Send(link),
             Some(link) if may_retry && pending.resend_at <= now => Action::Send(link),
             _ if may_retry => Action::Wait,

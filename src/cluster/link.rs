@@ -22,13 +22,16 @@ use queen_types::{
     BufferBudget, BufferBudgets, BufferCharge, MonoTime, PeerSlot, TenantId, TenantLedger,
 };
 
-const PING_INTERVAL: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A link closes after this long without input.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A link without input for this long has missed a ping.
-const STALL_MS: u64 = PING_INTERVAL.as_millis() as u64 + 500;
+/// A link without input for longer than this is *stalled*: nothing new is sent on it.
+pub(super) const STALL_MS: u64 = 500;
+
+/// After this long without input, what has been sent on a link is no longer waited for.
+const UNRESPONSIVE_MS: u64 = 1_500;
 
 /// Size of reads and of fragments.
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
@@ -195,7 +198,7 @@ impl Link {
     pub(super) fn has_backpressure(&self, connection: u32, now: MonoTime) -> bool {
         !self.responses.share(self.peer).has_spare_room()
             && self.is_open()
-            && !self.is_stalled(now)
+            && !self.is_unresponsive(now)
             && !self.queue.borrow().is_slow(now)
             && self.is_sending(connection)
     }
@@ -207,6 +210,10 @@ impl Link {
 
     pub(super) fn is_stalled(&self, now: MonoTime) -> bool {
         self.last_input.get().after_ms(STALL_MS) < now
+    }
+
+    pub(super) fn is_unresponsive(&self, now: MonoTime) -> bool {
+        self.last_input.get().after_ms(UNRESPONSIVE_MS) < now
     }
 
     pub(super) fn is_open(&self) -> bool {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::frame::Frame;
 use super::link::Link;
+use super::view::BrokerInfo;
 use queen_types::{BrokerNumber, MonoTime, TenantId};
 
 thread_local! {
@@ -21,8 +22,9 @@ thread_local! {
 pub struct MessageLink {
     /// Unique on this core.
     pub id: u32,
-    /// The broker to which this core has opened the link. `None` if it has accepted the link.
-    pub broker: Option<BrokerNumber>,
+    /// The broker to which this core has opened the link, and its incarnation. `None` if this core
+    /// has accepted the link.
+    pub broker: Option<(BrokerNumber, u64)>,
     link: Rc<Link>,
 }
 
@@ -37,10 +39,10 @@ pub enum LinkEvent {
 }
 
 impl MessageLink {
-    pub(super) fn new(link: &Rc<Link>, broker: Option<BrokerNumber>) -> MessageLink {
+    pub(super) fn new(link: &Rc<Link>, broker: Option<&BrokerInfo>) -> MessageLink {
         let id = LAST_ID.get().wrapping_add(1);
         LAST_ID.set(id);
-        MessageLink { id, broker, link: Rc::clone(link) }
+        MessageLink { id, broker: broker.and_then(BrokerInfo::identity), link: Rc::clone(link) }
     }
 
     /// The negotiated protocol version. A message of a later one would close the link.

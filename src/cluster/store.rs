@@ -157,9 +157,7 @@ impl ClusterStore {
             if !is_stopping {
                 snapshot.view.placement.owners.push(broker.number);
             }
-            if let Ok(incarnation) = u64::from_str_radix(&broker.incarnation, 16) {
-                snapshot.view.placement.incarnations.push((broker.number, incarnation));
-            }
+            snapshot.view.placement.incarnations.extend(broker.identity());
             if row.try_get("is_disconnected")? {
                 snapshot.disconnected.push(broker.clone());
             }

@@ -30,6 +30,13 @@ pub(super) struct BrokerInfo {
     pub(super) number: BrokerNumber,
 }
 
+impl BrokerInfo {
+    /// Its entry in [`Placement::incarnations`].
+    pub(super) fn identity(&self) -> Option<(BrokerNumber, u64)> {
+        Some((self.number, u64::from_str_radix(&self.incarnation, 16).ok()?))
+    }
+}
+
 /// The brokers and the leaders at one point in time.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct View {

@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 
 use super::detector::{FAILURE_TIMEOUT, FailureDetector};
 use super::reachability::Reachability;
-use super::settlement::{PlacementId, Settlement};
 use super::spool_reports::SpoolReporter;
 use super::store::{ClusterStore, Commit, Report, Snapshot};
 use super::view::{BrokerInfo, SpoolReport, State, View};
@@ -51,9 +50,6 @@ pub struct HeartbeatConfig {
     /// Receives the assignment of ephemeral queues to brokers, before the shard cores see the new
     /// view.
     pub on_placement: Box<dyn Fn(Placement) + Send>,
-    /// Called when every broker has adopted the current placement, with the previous one for which
-    /// that was so. The shard cores are woken afterwards.
-    pub on_settled: Box<dyn Fn(Placement) + Send>,
 }
 
 /// The condition of this broker's durable engines, reported with each heartbeat.
@@ -86,7 +82,6 @@ impl HeartbeatThread {
             connection: None,
             detector: FailureDetector::default(),
             reachability: Reachability::default(),
-            settlement: Settlement::default(),
             spool_reporter: SpoolReporter::default(),
             state: State::default(),
             failing_since: None,
@@ -137,7 +132,6 @@ struct Heartbeat {
     connection: Option<Connection>,
     detector: FailureDetector,
     reachability: Reachability,
-    settlement: Settlement,
     spool_reporter: SpoolReporter,
     state: State,
     /// Since when heartbeats have failed although the database is up.
@@ -259,8 +253,7 @@ impl Heartbeat {
         loop {
             self.config.cluster.heartbeat_pulse.record();
             let report = self.report();
-            let adopted = self.state.view.as_ref().map(|view| PlacementId::of(&view.placement));
-            let Some(snapshot) = store.heartbeat(&report, adopted, commit)? else {
+            let Some(snapshot) = store.heartbeat(&report, commit)? else {
                 store.join(&self.advertised_address(options))?;
                 continue;
             };
@@ -276,7 +269,6 @@ impl Heartbeat {
             } else if let Some(log_group) = self.group_to_lead(&report, &snapshot) {
                 store.elect_self(&snapshot.view, log_group)?;
             } else if self.state.view.as_deref() == Some(&snapshot.view) {
-                self.check_settlement(&snapshot);
                 self.state.leader_errors = snapshot
                     .leaders
                     .into_iter()
@@ -297,15 +289,6 @@ impl Heartbeat {
             } else {
                 commit = Commit::Replicated;
             }
-        }
-    }
-
-    /// This broker must have adopted the view of `snapshot`.
-    fn check_settlement(&mut self, Snapshot { view, adopted, .. }: &Snapshot) {
-        if let Some(previous) = self.settlement.observe(&view.placement, adopted) {
-            (self.config.on_settled)(previous);
-            self.config.cluster.wake_subscribers();
-            tracing::info!(members = view.brokers.len(), "all members have adopted the placement");
         }
     }
 
@@ -389,7 +372,6 @@ impl Heartbeat {
             "cluster view changed"
         );
         (self.config.on_placement)(view.placement.clone());
-        self.settlement.on_adopted(&view.placement);
         for (log_group, &role) in roles.iter().enumerate() {
             if role != self.state.role(log_group) {
                 (self.config.on_role_change)(log_group, role);

@@ -35,7 +35,6 @@ mod outbound;
 mod owner_client;
 mod reachability;
 mod secret;
-mod settlement;
 mod spool_reports;
 mod store;
 #[doc(hidden)]

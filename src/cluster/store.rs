@@ -16,7 +16,6 @@ use uuid::Uuid;
 
 use super::Cluster;
 use super::secret::Secret;
-use super::settlement::PlacementId;
 use super::view::{BrokerInfo, DepartedBroker, SpoolReport, View};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{ConnectOptions, DbError, ServerRules, Session};
@@ -49,8 +48,6 @@ pub(super) struct Snapshot {
     pub(super) view: View,
     /// The heartbeat counter of each other broker.
     pub(super) counters: Vec<(String, i64)>,
-    /// The placement that each other broker has adopted.
-    pub(super) adopted: Vec<Option<PlacementId>>,
     /// The latest report of each log group's leader.
     pub(super) leaders: BTreeMap<LogGroup, Report>,
     /// The brokers whose last heartbeat came from a connection that no longer exists.
@@ -105,22 +102,13 @@ impl ClusterStore {
     pub(super) fn heartbeat(
         &mut self,
         report: &Report,
-        adopted: Option<PlacementId>,
         commit: Commit,
     ) -> Result<Option<Snapshot>, DbError> {
         let me = self.cluster.incarnation.clone();
         let replicated = commit == Commit::Replicated;
         let rows = self.query(
             |all| &all.heartbeat,
-            &[
-                &me,
-                &report.can_lead,
-                &report.error,
-                &replicated,
-                &report.is_stopping,
-                &adopted.map(|id| id.joins),
-                &adopted.map(|id| id.owners),
-            ],
+            &[&me, &report.can_lead, &report.error, &replicated, &report.is_stopping],
         )?;
         let Some(first) = rows.first() else {
             return Ok(None);
@@ -141,7 +129,6 @@ impl ClusterStore {
                 secret: Secret(first.try_get("secret")?),
             },
             counters: Vec::new(),
-            adopted: Vec::new(),
             disconnected: Vec::new(),
             has_departed: first.try_get("has_departed")?,
             leaders: BTreeMap::new(),
@@ -165,9 +152,6 @@ impl ClusterStore {
                 snapshot.view.placement.local = Some(broker.number);
             } else {
                 snapshot.counters.push((broker.incarnation.clone(), row.try_get("heartbeats")?));
-                let adopted =
-                    Option::zip(row.try_get("adopted_joins")?, row.try_get("adopted_owners")?);
-                snapshot.adopted.push(adopted.map(|(joins, owners)| PlacementId { joins, owners }));
             }
             for log_group in row.try_get::<_, Vec<i32>>("log_groups")? {
                 let status = Report {

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 
 use crate::budget::MessagingBudget;
 use crate::types::ServiceReport;
-use queen_ephemeral::registry::{QueueRegistry, SharedQueue};
+use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::lock;
-use queen_types::{MonoTime, Placement};
+use queen_types::MonoTime;
 
 /// How long calls wait for a worker after the last has left, and after a start or a change of membership.
 pub const WORKER_GRACE_MS: u64 = 5_000;
@@ -21,8 +21,6 @@ pub struct SharedMessaging {
     budget: MessagingBudget,
     workers_expected_until_us: AtomicU64,
     service_reports: Mutex<Vec<ServiceReport>>,
-    /// The topics whose subscribers must get a gap.
-    topic_gaps: Mutex<Vec<Arc<SharedQueue>>>,
 }
 
 impl SharedMessaging {
@@ -33,7 +31,6 @@ impl SharedMessaging {
             budget: MessagingBudget::new(limit_bytes, registry.has_tenancy()),
             workers_expected_until_us: AtomicU64::new(0),
             service_reports: Mutex::default(),
-            topic_gaps: Mutex::default(),
         })
     }
 
@@ -65,21 +62,6 @@ impl SharedMessaging {
     /// Returns the reports since the last call, oldest first.
     pub fn take_service_reports(&self) -> Vec<ServiceReport> {
         std::mem::take(&mut lock(&self.service_reports))
-    }
-
-    /// Reports a gap for the topics that have had another owner in or since `previous`, which may have
-    /// accepted messages after the move. This must not run on a shard. The next
-    /// [`Messaging::follow_placement`](crate::Messaging::follow_placement) of any shard sends the gaps.
-    pub fn report_gaps_since(&self, previous: &Placement) {
-        self.registry.for_each_gained_since(previous, |queue| {
-            if queue.forwards_pushes() {
-                lock(&self.topic_gaps).push(Arc::clone(queue));
-            }
-        });
-    }
-
-    pub(crate) fn take_topic_gaps(&self) -> Vec<Arc<SharedQueue>> {
-        std::mem::take(&mut lock(&self.topic_gaps))
     }
 }
 

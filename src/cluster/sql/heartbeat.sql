@@ -4,13 +4,12 @@
 WITH heartbeat AS (
   UPDATE queen.broker
   SET heartbeats = heartbeats + 1, can_lead = $2, error = $3, backend_pid = pg_backend_pid(),
-      server_started_at = pg_postmaster_start_time(), is_stopping = $5,
-      adopted_joins = $6, adopted_owners = $7
+      server_started_at = pg_postmaster_start_time(), is_stopping = $5
   WHERE incarnation = $1
   RETURNING set_config('synchronous_commit', CASE WHEN $4 THEN 'on' ELSE 'off' END, true)
 )
 SELECT c.view_version, c.secret, b.incarnation, b.address, b.heartbeats, b.can_lead, b.error,
-       c.joins, b.number, b.version, b.is_stopping, l.log_groups, b.adopted_joins, b.adopted_owners,
+       c.joins, b.number, b.version, b.is_stopping, l.log_groups,
        CASE WHEN b.incarnation <> $1 THEN
          b.server_started_at <> pg_postmaster_start_time()
          OR NOT EXISTS (SELECT FROM pg_stat_get_activity(b.backend_pid))

@@ -9,6 +9,7 @@
 pub(super) mod dropped;
 pub(super) mod fan_out;
 pub(super) mod log;
+pub(super) mod move_gaps;
 pub(crate) mod shared;
 mod sizes;
 pub(super) mod subscribers;

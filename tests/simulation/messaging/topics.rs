@@ -43,7 +43,7 @@ fn subscribers_get_each_message_or_a_gap() {
                 audience.observe();
             }
         }
-        catch_up(&mut audience, faults);
+        catch_up(&mut audience);
         assert!(audience.messages.iter().all(|message| message.has_outcome));
         for subscriber in audience.subscribers.iter().filter(|it| it.member_id.is_some()) {
             check_order(&audience, subscriber, faults);
@@ -115,12 +115,9 @@ fn group_pop(queue: &'static str) -> Pop<'static> {
 }
 
 /// Ends the faults, and lets all subscribers receive everything.
-fn catch_up(audience: &mut Audience, faults: Faults) {
+fn catch_up(audience: &mut Audience) {
     audience.cluster.repair();
     audience.wait(400);
-    if faults == Faults::Moves {
-        audience.cluster.settle_placement();
-    }
     audience.sessions.iter_mut().for_each(|session| session.turn_frames = 5);
     (0..audience.subscribers.len()).for_each(|index| audience.add_credit(index, AMPLE));
     audience.wait(400);

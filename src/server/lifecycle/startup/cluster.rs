@@ -53,8 +53,6 @@ pub(super) fn join(
         }
         registry.set_placement(placement);
     });
-    let messaging = Arc::clone(&shared.messaging);
-    let on_settled = Box::new(move |previous| messaging.report_gaps_since(&previous));
     let heartbeat = HeartbeatConfig {
         cluster: Arc::clone(&shared.cluster),
         endpoint: Arc::clone(&shared.endpoint),
@@ -65,7 +63,6 @@ pub(super) fn join(
         engine_health,
         on_role_change,
         on_placement,
-        on_settled,
     };
     let cpus = config.server.engine_cpus.clone();
     let heartbeat =

@@ -1,0 +1,142 @@
+//! Decides when the topics that have moved to this broker need another gap.
+//!
+//! Brokers adopt a placement at different times, so a topic's former owner may accept messages after
+//! its subscribers have left. A gap therefore follows when the census shows that every broker has
+//! adopted the placement. An owner that was evicted or excluded takes no part in the census. It
+//! normally learns of its removal within [`REPEAT_MS`], and at the latest when it joins again, so a
+//! gap follows at both times.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use queen_types::{MonoTime, Placement, PlacementKey};
+
+const REPEAT_MS: u64 = 5_000;
+
+/// Owners that have crashed never return, so only this many are remembered.
+const LOST_OWNERS_MAX: usize = 64;
+
+#[derive(Debug, Default)]
+pub(crate) struct MoveGaps {
+    current: Arc<Placement>,
+    /// The latest placement in which each topic had one owner. `None` if any may have had two.
+    settled: Option<Arc<Placement>>,
+    awaits_census: bool,
+    awaits_lost_owner: bool,
+    /// When a gap is due even without the census.
+    repeat_at: Option<MonoTime>,
+    /// Their incarnations, newest first.
+    lost_owners: VecDeque<u64>,
+}
+
+impl MoveGaps {
+    #[inline]
+    pub(crate) fn due_at(&self) -> MonoTime {
+        self.repeat_at.unwrap_or(MonoTime::NEVER)
+    }
+
+    /// If a gap is due, returns a test for the topics that need it. `is_adopted` is the result of the
+    /// census for `placement`.
+    pub(crate) fn poll(
+        &mut self,
+        now: MonoTime,
+        placement: &Arc<Placement>,
+        is_adopted: bool,
+    ) -> Option<impl Fn(PlacementKey) -> bool + use<>> {
+        if self.current != *placement {
+            self.follow(now, placement);
+        }
+        let has_census_ended = is_adopted && std::mem::take(&mut self.awaits_census);
+        if self.repeat_at.take_if(|at| *at <= now).is_some() {
+            self.awaits_lost_owner = false;
+        } else if !has_census_ended {
+            return None;
+        }
+        let (previous, current) = (self.settled.clone(), Arc::clone(placement));
+        if !self.awaits_census && !self.awaits_lost_owner {
+            self.settled = Some(Arc::clone(placement));
+            self.repeat_at = None;
+        }
+        Some(move |key| previous.as_ref().is_none_or(|previous| !previous.keeps(&current, key)))
+    }
+
+    fn follow(&mut self, now: MonoTime, next: &Arc<Placement>) {
+        let previous = std::mem::replace(&mut self.current, Arc::clone(next));
+        if previous.local.is_none() && !next.has_other_brokers() {
+            self.settled = Some(Arc::clone(next));
+            return;
+        }
+        self.awaits_census = true;
+        self.repeat_at = Some(now.after_ms(REPEAT_MS));
+        for incarnation in previous.lost_owners(next) {
+            self.lost_owners.push_front(incarnation);
+            self.awaits_lost_owner = true;
+        }
+        let has_returned = |lost: &u64| next.incarnations.iter().any(|(_, it)| it == lost);
+        if self.lost_owners.iter().any(has_returned) {
+            self.settled = None;
+        }
+        self.lost_owners.retain(|lost| !has_returned(lost));
+        self.lost_owners.truncate(LOST_OWNERS_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use queen_types::{BrokerNumber, TenantId};
+
+    /// Which of broker 1's topics get a gap. The last digit of a broker's number is its incarnation.
+    fn poll(
+        gaps: &mut MoveGaps,
+        ms: u64,
+        owners: &[BrokerNumber],
+        is_adopted: bool,
+    ) -> &'static str {
+        let placement = Arc::new(Placement {
+            owners: owners.to_vec(),
+            local: Some(1),
+            last_joined: 12,
+            incarnations: owners.iter().map(|&owner| (owner, owner as u64 % 10)).collect(),
+        });
+        let Some(needs_gap) = gaps.poll(MonoTime::ZERO.after_ms(ms), &placement, is_adopted) else {
+            return "none";
+        };
+        let keys =
+            (0..100).map(|number| PlacementKey::new(TenantId::DEFAULT, &format!("q{number}")));
+        let results = Vec::from_iter(keys.filter(|&key| placement.owns(key)).map(needs_gap));
+        match (results.contains(&true), results.contains(&false)) {
+            (true, true) => "moved",
+            (true, false) => "all",
+            (false, _) => "none",
+        }
+    }
+
+    #[test]
+    fn first_broker_needs_no_gap_when_another_joins() {
+        let gaps = &mut MoveGaps::default();
+        assert_eq!(poll(gaps, 0, &[1], true), "none");
+        assert_eq!(poll(gaps, 0, &[1, 2], true), "none");
+        assert_eq!(gaps.due_at(), MonoTime::NEVER);
+    }
+
+    #[test]
+    fn slow_census_does_not_delay_the_gap_for_long() {
+        let gaps = &mut MoveGaps::default();
+        assert_eq!(poll(gaps, 0, &[1, 2], false), "none");
+        assert_eq!(poll(gaps, REPEAT_MS, &[1, 2], false), "all");
+        assert_eq!(poll(gaps, 60_000, &[1, 2], true), "all");
+        assert_eq!(poll(gaps, 90_000, &[1, 2], true), "none");
+    }
+
+    #[test]
+    fn lost_owner_causes_gaps_until_it_has_returned() {
+        let gaps = &mut MoveGaps::default();
+        assert_eq!(poll(gaps, 0, &[1, 2, 3], true), "all");
+        assert_eq!(poll(gaps, 0, &[1, 3], true), "moved");
+        assert_eq!(poll(gaps, 1, &[1, 3], true), "none");
+        assert_eq!(poll(gaps, REPEAT_MS, &[1, 3], true), "moved");
+        assert_eq!(poll(gaps, 60_000, &[1, 3, 12], true), "all");
+        assert_eq!(gaps.due_at(), MonoTime::NEVER);
+    }
+}

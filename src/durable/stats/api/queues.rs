@@ -124,7 +124,8 @@ fn list_queues(request: &Request<'_>, with_usage: bool) -> Result<Box<dyn Query>
         let next_page = page.truncate(&mut queues, |queue| &queue.name);
         let mut usage = None;
         if with_usage {
-            let sql = "SELECT * FROM queen.tenant_usage WHERE tenant = $1";
+            let sql = "SELECT kv_rows, kv_bytes, timer_rows, timer_bytes
+                FROM queen.tenant_usage WHERE tenant = $1";
             let rows = context.query(sql, &[&context.tenant_uuid()])?;
             usage = Some(rows.first().map(TenantUsage::from_row).transpose()?.unwrap_or_default());
         }

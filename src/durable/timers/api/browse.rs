@@ -24,7 +24,7 @@ pub fn peek(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     NameFilter::contents(request).permit(&queue)?;
     let key = key_param(request)?;
     Ok(query::boxed(move |context| {
-        let sql = "SELECT * FROM queen.timer WHERE tenant = $1 AND queue = $2 AND key = $3";
+        let sql = include_str!("../sql/peek.sql");
         let Some(row) = context.query(sql, &[&context.tenant_uuid(), &&*queue, &&*key])?.pop()
         else {
             let absent = AbsentTimer { found: false, queue: &queue, timer_key: &key };

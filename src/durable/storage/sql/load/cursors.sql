@@ -16,5 +16,7 @@ CROSS JOIN LATERAL (
   ) AS g
 ) AS g
 CROSS JOIN LATERAL (
-  SELECT * FROM queen.durable_cursor WHERE group_id = g.id AND partition_id = key.partition_id OFFSET 0
+  SELECT group_id, partition_id, committed, batch_end, lease_until_us, held_until_us, settled_us,
+    settled_count, retries, attempts, lease_id, isolated_end, delivered_us, acked_us, last_error, lease_s
+  FROM queen.durable_cursor WHERE group_id = g.id AND partition_id = key.partition_id OFFSET 0
 ) AS c

@@ -10,7 +10,7 @@ WITH waiting AS (
   )
 )
 SELECT own.* FROM waiting CROSS JOIN LATERAL (
-  SELECT * FROM queen.expiry_check
+  SELECT kind, due_us, queue_id, tenant, subject, name FROM queen.expiry_check
   WHERE queue_id = waiting.id AND queue_id <> 0 AND due_us >= $2 AND due_us <= $3
   ORDER BY due_us
   LIMIT greatest(1, $6::bigint / (SELECT count(DISTINCT tenant) FROM waiting) / waiting.queues)

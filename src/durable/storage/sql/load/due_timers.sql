@@ -6,7 +6,9 @@ SELECT * FROM (
     SELECT *, due_us <= $1 AND row_number() OVER earlier <= $2
       AND sum(payload_bytes) OVER earlier - payload_bytes < $3 AS is_taken
     FROM (
-      SELECT * FROM queen.timer
+      SELECT tenant, queue, key, partition, message_id, transaction_id, producer, payload, payload_bytes, zstd,
+        encrypted, client_encrypted, ttl_ms, created_us, updated_us, deliver_us, due_us, attempts, last_error
+      FROM queen.timer
       WHERE log_group = queen.log_group() AND due_us >= $6 AND due_us < $7
         AND (tenant, queue) NOT IN (SELECT unnest($4::uuid[]), unnest($5::text[]))
       ORDER BY due_us, message_id LIMIT $2::bigint + 1

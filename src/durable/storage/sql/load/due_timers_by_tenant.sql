@@ -13,7 +13,9 @@ WITH waiting AS (
   SELECT own.*,
     sum(payload_bytes) OVER (PARTITION BY own.tenant ORDER BY due_us, message_id) AS tenant_bytes
   FROM waiting CROSS JOIN LATERAL (
-    SELECT * FROM queen.timer
+    SELECT tenant, queue, key, partition, message_id, transaction_id, producer, payload, payload_bytes, zstd,
+      encrypted, client_encrypted, ttl_ms, created_us, updated_us, deliver_us, due_us, attempts, last_error
+    FROM queen.timer
     WHERE tenant = waiting.tenant AND tenant <> '00000000-0000-0000-0000-000000000001'
       AND (due_us, message_id) > ($6::bigint, $7::uuid) AND due_us <= $1
       AND (tenant, queue) NOT IN (SELECT unnest($4::uuid[]), unnest($5::text[]))

@@ -10,6 +10,7 @@ LEFT JOIN LATERAL (
   WHERE id.kind = 1 AND tenant = id.t AND queue = id.s AND key = id.k OFFSET 0
 ) AS timer ON true
 LEFT JOIN LATERAL (
-  SELECT * FROM queen.tenant_usage WHERE id.kind = 2 AND tenant = id.t OFFSET 0
+  SELECT tenant, kv_rows, kv_bytes, timer_rows, timer_bytes FROM queen.tenant_usage
+  WHERE id.kind = 2 AND tenant = id.t OFFSET 0
 ) AS totals ON true
 WHERE kv.version IS NOT NULL OR timer.message_id IS NOT NULL OR totals.tenant IS NOT NULL

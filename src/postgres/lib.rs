@@ -31,6 +31,6 @@ pub use embedded::{
 pub use error::DbError;
 pub use options::ConnectOptions;
 pub use queen_types::ConnectSettings;
-pub use schema::Schema;
+pub use schema::{Migration, Schema};
 pub use session::{ServerRules, Session};
 pub use snapshot::{SnapshotReader, snapshot};

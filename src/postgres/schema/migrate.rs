@@ -1,8 +1,9 @@
 //! Brings a database to this broker's schema version.
 //!
 //! `queen.schema_version` has a fingerprint for each version so far. If those are a prefix of this
-//! broker's, and include release 0.3.0, the rest is applied in one transaction. Any other database is
-//! rejected and left untouched.
+//! broker's, and include release 0.3.0, the rest is applied in one transaction. Each version also
+//! names the oldest release that may use it, so a broker can run on a schema that is newer than its
+//! own. Any other database is rejected and left untouched.
 
 use std::sync::LazyLock;
 
@@ -18,6 +19,8 @@ const LIST_TABLES: &str = "SELECT class.relname::text FROM pg_catalog.pg_class A
     JOIN pg_catalog.pg_namespace AS namespace ON namespace.oid = class.relnamespace
     WHERE namespace.nspname = 'queen' AND class.relkind = 'r' ORDER BY 1";
 
+const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
 /// Advisory lock that serializes schema changes between brokers.
 const SCHEMA_LOCK: i64 = 0x0071_7565_656e_0001;
 
@@ -27,13 +30,24 @@ pub(crate) const CREATE_TIMEOUT_MS: u64 = 10_000;
 /// Time limit for migrating existing data, which may rewrite large tables.
 const UPGRADE_TIMEOUT_MS: u64 = 3_600_000;
 
+/// Time limit for a migration's lock waits while brokers run, because their statements queue behind it.
+const ONLINE_LOCK_TIMEOUT_MS: u64 = 250;
+
+/// The step from one version of the schema to the next.
+#[derive(Clone, Copy, Debug)]
+pub struct Migration {
+    /// The oldest release whose brokers may run during and after the step.
+    pub oldest_release: &'static str,
+    pub sql: &'static str,
+}
+
 /// The versions of the schema.
 #[derive(Debug)]
 pub struct Schema {
     /// One for each version, from 1.
     fingerprints: Vec<String>,
     /// One for each version after [`BASELINE`].
-    migrations: Vec<&'static str>,
+    migrations: Vec<Migration>,
 }
 
 impl Schema {
@@ -44,10 +58,10 @@ impl Schema {
 
     /// Returns this broker's schema followed by `migrations`. Tests use this to simulate a later
     /// release.
-    pub fn extended_by(migrations: &[&'static str]) -> Schema {
+    pub fn extended_by(migrations: &[Migration]) -> Schema {
         let migrations = [MIGRATIONS, migrations].concat();
         let mut fingerprints = Vec::from(BASELINE.map(String::from));
-        fingerprints.extend(migrations.iter().map(|sql| fingerprint::compute(sql)));
+        fingerprints.extend(migrations.iter().map(|step| fingerprint::compute(step.sql)));
         Schema { fingerprints, migrations }
     }
 
@@ -58,7 +72,7 @@ impl Schema {
     /// Returns the time limit for [`Schema::migrate`], or `None` if the database is up to date.
     ///
     /// # Errors
-    /// [`DbError::Incompatible`] if the database has a schema that is newer, too old or unknown.
+    /// [`DbError::Incompatible`] if the database has a schema that is too new, too old or unknown.
     pub(crate) async fn migration_timeout_ms(
         &self,
         client: &Client,
@@ -87,7 +101,7 @@ impl Schema {
         let from = self.installed_version(client).await?;
         let to = self.version();
         if (1..to).contains(&from) {
-            check_no_broker_runs(client).await?;
+            prepare_migration(client, &self.migrations[from - BASELINE.len()..]).await?;
             tracing::info!(from, to, "migrating the database schema");
         }
         for sql in self.scripts_after(from) {
@@ -99,10 +113,11 @@ impl Schema {
                 )),
             })?;
         }
-        for (version, fingerprint) in (1..).zip(&self.fingerprints).skip(from) {
-            let sql =
-                format!("INSERT INTO queen.schema_version VALUES ({version}, '{fingerprint}')");
-            client.batch_execute(&sql).await.map_err(classify)?;
+        for (index, fingerprint) in self.fingerprints.iter().enumerate().skip(from) {
+            let step = index.checked_sub(BASELINE.len()).map(|index| self.migrations[index]);
+            let (version, release) = (index as i32 + 1, step.map(|step| step.oldest_release));
+            let sql = "INSERT INTO queen.schema_version VALUES ($1, $2, now(), $3)";
+            client.execute(sql, &[&version, fingerprint, &release]).await.map_err(classify)?;
         }
         client.batch_execute("COMMIT").await.map_err(classify)
     }
@@ -115,7 +130,7 @@ impl Schema {
             version = BASELINE.len() + MIGRATIONS.len();
         }
         if version < self.version() {
-            scripts.extend(&self.migrations[version - BASELINE.len()..]);
+            scripts.extend(self.migrations[version - BASELINE.len()..].iter().map(|step| step.sql));
             scripts.push(FUNCTIONS);
         }
         scripts
@@ -128,8 +143,9 @@ impl Schema {
         let Some(first) = tables.first() else {
             return Ok(0);
         };
-        let sql =
-            "SELECT coalesce(fingerprint::text, 'none') FROM queen.schema_version ORDER BY version";
+        // Before release 0.5.0, the table has no `oldest_release`.
+        let sql = "SELECT coalesce(fingerprint::text, 'none'), to_json(step) ->> 'oldest_release'
+            FROM queen.schema_version AS step ORDER BY version";
         let applied = if tables.contains(&"schema_version") {
             client.query(sql, &[]).await.map_err(classify)?
         } else {
@@ -143,11 +159,14 @@ impl Schema {
                 )));
             }
         }
+        let later = applied.iter().skip(self.version()).filter_map(|row| row.get(1));
+        let oldest = later.max_by_key(|release: &&str| release_key(release)).unwrap_or(RELEASE);
+        let is_too_new = is_older(RELEASE, oldest);
         match applied.len() {
             0 => Err(incompatible_schema(&format!("found table queen.{first} but no fingerprint"))),
-            version if version > self.version() => Err(DbError::incompatible(format!(
+            version if is_too_new => Err(DbError::incompatible(format!(
                 "the database has an incompatible queen schema (version {version} is newer than this \
-                 broker's {}); upgrade the broker, or restore a backup from before the migration",
+                 broker's {}); upgrade the broker to {oldest} or later, or restore an earlier backup",
                 self.version()
             ))),
             version if version < BASELINE.len() => Err(DbError::incompatible(format!(
@@ -159,16 +178,32 @@ impl Schema {
     }
 }
 
-/// Brokers check the schema only when they connect, so it must not change while one is running.
-async fn check_no_broker_runs(client: &Client) -> Result<(), DbError> {
-    let row = client
-        .query_one(include_str!("../sql/running_brokers.sql"), &[])
-        .await
-        .map_err(classify)?;
-    match row.get::<_, Option<&str>>(0) {
-        None => Ok(()),
-        Some(addresses) => Err(DbError::connection(format!(
+/// Fails while a broker runs that is too old for `steps`, because it checks the schema only when it
+/// connects. Limits the delay for any other running broker.
+async fn prepare_migration(client: &Client, steps: &[Migration]) -> Result<(), DbError> {
+    let sql = include_str!("../sql/running_brokers.sql");
+    let brokers = client.query(sql, &[]).await.map_err(classify)?;
+    let is_too_old =
+        |release: &str| steps.iter().any(|step| is_older(release, step.oldest_release));
+    let too_old = brokers.iter().filter(|row| is_too_old(row.get("version")));
+    let addresses = Vec::<&str>::from_iter(too_old.map(|row| row.get("address"))).join(", ");
+    if !addresses.is_empty() {
+        return Err(DbError::connection(format!(
             "the database schema needs a migration; stop the older brokers at {addresses}"
-        ))),
+        )));
     }
+    if !brokers.is_empty() {
+        let sql = format!("SET LOCAL lock_timeout = {ONLINE_LOCK_TIMEOUT_MS}");
+        client.batch_execute(&sql).await.map_err(classify)?;
+    }
+    Ok(())
+}
+
+fn is_older(release: &str, other: &str) -> bool {
+    release_key(release) < release_key(other)
+}
+
+/// Orders releases by their numbers. A suffix such as `-rc.1` is ignored.
+fn release_key(release: &str) -> Vec<u32> {
+    release.split(['.', '-', '+']).map_while(|number| number.parse().ok()).collect()
 }

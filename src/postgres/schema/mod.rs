@@ -10,7 +10,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error};
 
 pub(super) use self::migrate::CREATE_TIMEOUT_MS;
-pub use self::migrate::Schema;
+pub use self::migrate::{Migration, Schema};
 use super::error::error_text;
 use super::{DbError, ServerRules};
 
@@ -61,9 +61,10 @@ const BASELINE: [&str; 11] = [
 
 /// The scripts for the later versions, oldest first. Append only: databases record a fingerprint
 /// of each script, and are rejected if one differs.
-const MIGRATIONS: &[&str] = &[
-    include_str!("migrations/policy_group_expiry.sql"),
-    include_str!("migrations/empty_segments.sql"),
+const MIGRATIONS: &[Migration] = &[
+    Migration { oldest_release: "0.5.0", sql: include_str!("migrations/policy_group_expiry.sql") },
+    Migration { oldest_release: "0.5.0", sql: include_str!("migrations/empty_segments.sql") },
+    Migration { oldest_release: "0.5.0", sql: include_str!("migrations/oldest_release.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

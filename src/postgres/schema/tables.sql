@@ -7,7 +7,8 @@
 CREATE TABLE queen.schema_version (
   version integer PRIMARY KEY,
   fingerprint text NOT NULL,
-  created_at timestamptz NOT NULL DEFAULT now()
+  created_at timestamptz NOT NULL DEFAULT now(),
+  oldest_release text
 );
 
 COMMENT ON TABLE queen.schema_version IS 'One row per applied script, with its hash. Do not edit.';

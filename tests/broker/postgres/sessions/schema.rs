@@ -1,10 +1,11 @@
 //! Schema creation and migration, and rejection of databases with a different schema.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
+use std::{fs, thread};
 
-use queen_postgres::{DbError, Schema, Session};
+use queen_postgres::{DbError, Migration, Schema, Session};
 
 use super::server::{Database, RULES, Server, connection_error, incompatible_error};
 use crate::support::data_dir::installations;
@@ -177,8 +178,15 @@ fn current_definitions_match_the_migrations() {
 const ADD_COLUMN: &str = "ALTER TABLE queen.switch ADD runs integer DEFAULT 0 -- no final newline";
 const COUNT_RUN: &str = "UPDATE queen.switch SET runs = runs + 1;";
 
-/// Connects as a later release that has the given additional migrations.
-fn upgrade(database: &Database, migrations: &[&'static str]) -> Result<Session, DbError> {
+const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// Connects as a later release with additional migrations, which this release may not use.
+fn upgrade(database: &Database, scripts: &[&'static str]) -> Result<Session, DbError> {
+    let migrations = scripts.iter().map(|sql| Migration { oldest_release: "100.0.0", sql });
+    migrate(database, &Vec::from_iter(migrations))
+}
+
+fn migrate(database: &Database, migrations: &[Migration]) -> Result<Session, DbError> {
     let schema = Schema::extended_by(migrations);
     Session::open_with_schema(&database.target(), &RULES, &schema, &mut || true)
 }
@@ -213,16 +221,93 @@ fn failed_migration_changes_nothing() {
     upgrade(&database, &[ADD_COLUMN]).expect("migrate");
 }
 
+/// Returns the heartbeat connection of a broker at `old:6632`.
+fn join(database: &Database, release: &str) -> postgres::Client {
+    drop(database.open());
+    let mut heartbeat = database.client();
+    let sql = "INSERT INTO queen.broker (incarnation, address, version, number)
+               VALUES ('a', 'old:6632', $1, 1)";
+    heartbeat.execute(sql, &[&release]).expect("join");
+    heartbeat
+}
+
 #[test]
 fn migration_waits_until_older_brokers_have_stopped() {
     let database = Server::shared().database();
-    drop(database.open());
-    let mut heartbeat = database.client();
-    heartbeat
-        .batch_execute("INSERT INTO queen.broker (incarnation, address, version, number) VALUES ('a', 'old:6632', '0', 1)")
-        .expect("join");
+    let heartbeat = join(&database, "99.0.0");
     assert!(connection_error(upgrade(&database, &[ADD_COLUMN])).contains("old:6632"));
     // Like a killed broker, this leaves the row behind.
     drop(heartbeat);
     eventually("the migration runs", || upgrade(&database, &[ADD_COLUMN]).is_ok());
+}
+
+const ADDITIVE: Migration = Migration { oldest_release: THIS_RELEASE, sql: ADD_COLUMN };
+
+#[test]
+fn older_broker_runs_during_and_after_an_additive_migration() {
+    let database = Server::shared().database();
+    let _heartbeat = join(&database, THIS_RELEASE);
+    eventually("the migration runs", || migrate(&database, &[ADDITIVE]).is_ok());
+    let migrated = dump(&database);
+    assert!(database.open().changes(None, &mut || true).is_ok());
+    assert_eq!(dump(&database), migrated);
+}
+
+#[test]
+fn strictest_migration_decides_the_oldest_release() {
+    let database = Server::shared().database();
+    let step = |oldest_release| Migration { oldest_release, sql: COUNT_RUN };
+    let migrations = [ADDITIVE, step("99.10.0"), step("99.9.0"), step(THIS_RELEASE)];
+    let _heartbeat = join(&database, "99.9.1");
+    assert!(connection_error(migrate(&database, &migrations)).contains("old:6632"));
+    database.run("UPDATE queen.broker SET version = '99.10.0-rc.1'");
+    eventually("the migration runs", || migrate(&database, &migrations).is_ok());
+    assert!(assert_rejected(&database).contains("upgrade the broker to 99.10.0 or later"));
+}
+
+#[test]
+fn migration_waits_only_briefly_for_locks_while_brokers_run() {
+    let database = Server::shared().database();
+    let _heartbeat = join(&database, THIS_RELEASE);
+    let sql = "CREATE TABLE queen.setting AS SELECT current_setting('lock_timeout')";
+    let migrations = [ADDITIVE, Migration { sql, ..ADDITIVE }];
+    let mut backup = database.client();
+    backup.batch_execute("BEGIN; SELECT FROM queen.switch").expect("lock");
+    assert!(connection_error(migrate(&database, &migrations)).contains("55P03"));
+    drop(backup);
+    eventually("the migration runs", || migrate(&database, &migrations).is_ok());
+    assert_eq!(database.value("TABLE queen.setting"), "250ms");
+}
+
+fn sql_files(path: &Path) -> Vec<PathBuf> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flat_map(|entry| sql_files(&entry.unwrap().path())).collect(),
+        Err(_) if path.extension().is_some_and(|it| it == "sql") => vec![path.to_owned()],
+        Err(_) => Vec::new(),
+    }
+}
+
+/// PostgreSQL fails a prepared statement if the columns of its result change.
+#[test]
+fn added_columns_do_not_change_the_results_of_statements() {
+    let database = Server::shared().database();
+    drop(database.open());
+    let files = sql_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+    let mut client = database.client();
+    // Scripts and fragments of statements cannot be prepared.
+    let mut widths = || {
+        BTreeSet::from_iter(files.iter().filter_map(|path| {
+            let statement = client.prepare(&fs::read_to_string(path).unwrap()).ok()?;
+            Some((path, statement.columns().len()))
+        }))
+    };
+    let before = widths();
+    assert!(before.len() > 100, "{before:?}");
+    database.run(&database.value(
+        "SELECT string_agg(format('ALTER TABLE queen.%I ADD later integer', relname), ';')
+         FROM pg_class
+         WHERE relnamespace = 'queen'::regnamespace AND relkind IN ('r', 'p') AND NOT relispartition",
+    ));
+    let changed = &before - &widths();
+    assert!(changed.is_empty(), "name the columns instead of `*` in {changed:#?}");
 }

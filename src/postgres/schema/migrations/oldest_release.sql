@@ -1,0 +1,1 @@
+ALTER TABLE queen.schema_version ADD COLUMN oldest_release text;

@@ -43,6 +43,9 @@ pub(super) enum Kind {
     LaggingGroup,
     DeadLetters,
     NoConsumers,
+    // Reported by a broker of a later release.
+    #[serde(other)]
+    Other,
 }
 
 #[derive(
@@ -178,3 +181,16 @@ pub(crate) const DOC: Doc = Doc::new(Tag::System, "List what needs attention")
         "Each broker examines a snapshot of the tenant's queues on an offload thread, and returns \
          at most 100 items per kind. A tenant may have 64 activity requests in progress.",
     );
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kind_of_a_later_release_is_listed_as_other() {
+        let json = r#"{"omitted": {"later": 2}, "items": [[["warning", "later", 0],
+            {"kind": "later", "severity": "warning", "cause": "c", "remedy": "r", "more": 0}]]}"#;
+        let list = merge(1, vec![serde_json::from_str(json).unwrap()], &[]);
+        assert_eq!((list.items[0].kind, list.items[0].more), (Kind::Other, 2));
+    }
+}

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::request::forwarding::payload;
-use crate::routing::router::{POST, Routed, Router};
-use crate::routing::routes::{ROUTES, SPOOL_REPLAY_PATH};
+use crate::routing::router::{DELETE, GET, POST, PUT, Routed, Router};
+use crate::routing::routes::{PEER_ROUTES, ROUTES, SPOOL_REPLAY_PATH};
 use queen_api::{ApiError, BodyBytes, JsonResponse, Request};
 use queen_auth::{Access, OriginPolicy, TENANT_HEADER};
 use queen_durable::spool::api::encode_replay;
@@ -38,6 +38,17 @@ pub fn decode_request(head: &Head<'_>, body: &[u8]) -> Result<Option<Bytes>, Api
 pub fn is_valid_payload(payload: &[u8]) -> bool {
     payload::decode(payload)
         .is_some_and(|(route, request)| route.decode(&request, |_| Ok(())).is_ok())
+}
+
+/// The method, pattern and encoded methods of every route that only brokers use.
+pub fn peer_routes() -> impl Iterator<Item = (&'static str, &'static str, u16)> {
+    PEER_ROUTES.iter().map(|route| (route.method(), route.pattern, route.methods))
+}
+
+/// The payload that would forward `request` with each method.
+pub fn forwarded_payloads(request: &Request<'_>) -> [(&'static str, Bytes); 4] {
+    [("GET", GET), ("POST", POST), ("PUT", PUT), ("DELETE", DELETE)]
+        .map(|(name, methods)| (name, payload::encode(methods, request)))
 }
 
 pub fn spool_replay_payload(replay: &SpoolReplay) -> Bytes {

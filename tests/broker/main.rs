@@ -11,6 +11,7 @@ mod calls;
 mod catalog;
 mod clients;
 mod cluster;
+mod compatibility;
 mod durable;
 mod ephemeral;
 mod fixture_checks;

@@ -20,8 +20,8 @@ pub(crate) use command::{
     partition_hash, tenant_hash,
 };
 pub use command::{Command, Pop, PopTarget, QueueName, StartPosition};
-pub use internal::{DueKind, RetentionStep, SpoolEntry, SpoolReplay};
-pub(crate) use internal::{DueStep, RetentionTarget, SpoolReplayResult};
+pub use internal::{DueKind, RetentionStep, SpoolEntry, SpoolReplay, SpoolReplayResult};
+pub(crate) use internal::{DueStep, RetentionTarget};
 pub(crate) use kv::{
     FailedPrecondition, Increment, KvAction, KvConflict, KvOp, KvOutcome, KvPage, KvResult, KvRow,
     KvWrite, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, parse_counter,

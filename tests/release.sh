@@ -1,7 +1,13 @@
 #!/usr/bin/env bash
 # Runs the checks that only a release needs: the packages, Schemathesis, hostile clients, every comparison
-# with NATS and Redis at a tiny size, and the tests on glommio.
+# with NATS and Redis at a tiny size, upgrades, and the tests on glommio.
+#
+#   bash tests/release.sh [OLD_BROKER OLD_SOURCES]
+#
+# With the executable and the source tree of the previous release, it also upgrades from that release.
 set -euo pipefail
+old_broker=${1:+$(realpath -e "$1")}
+old_sources=${1:+$(realpath -e "${2:?the source tree of the previous release is required}")}
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh
 require_postgresql
@@ -21,6 +27,12 @@ required_step "release build" cargo build --release --locked --bin queen
 step "hostile clients" tests/clients/.venv/bin/python -B tests/hostile/check.py "$target_dir/release/queen" --seconds 5
 step "comparison with NATS and Redis" bash bench/compare/run.sh --tiny --broker "$debug_broker" \
   --data-dir "$(fast_temp_dir)" --out "$target_dir/bench-smoke"
+step "rolling upgrade to a simulated next release" bash tests/soak/next_release.sh
+if [ -n "$old_broker" ]; then
+  step "data of the previous release" tests/upgrade.py "$old_broker" "$target_dir/release/queen"
+  step "rolling upgrade from the previous release" bash tests/soak/run.sh --broker "$target_dir/release/queen" \
+    --old-broker "$old_broker" --old-sources "$old_sources"
+fi
 
 # This replaces the debug broker.
 step "building with glommio" "${cargo_test[@]}" "${glommio[@]}" --test broker --test http_conformance --no-run

@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
 """Fills a data directory with an old broker, and checks that a new broker serves all of it.
 
+If the schema allows it, the old broker must then serve what the new one has written.
+
 Usage: tests/upgrade.py OLD_EXECUTABLE NEW_EXECUTABLE
 
 CI has no old executable, so it runs tests/broker/durable/upgrade.rs on a smaller fixture instead.
@@ -70,10 +72,12 @@ class Broker:
         self.url = wait_for("the port", lambda: re.search(r"dashboard=(\S+)/\n", self.log.read_text()))[1]
         wait_for("the database", lambda: Client(self, None).send("GET", "/readyz")[0] == 200)
 
-    def schema_version(self):
+    def query(self, sql):
         socket_dir = (self.data_dir / "socket-dir").read_text().strip()
-        query = "SELECT max(version) FROM queen.schema_version"
-        return int(subprocess.check_output(["psql", "-XAt", "-h", socket_dir, "-c", query, "postgres", "queen"]))
+        return subprocess.check_output(["psql", "-XAt", "-h", socket_dir, "-c", sql, "postgres", "queen"], text=True)
+
+    def schema_version(self):
+        return int(self.query("SELECT max(version) FROM queen.schema_version"))
 
 
 class Client:
@@ -291,7 +295,12 @@ def check_spool(clients):
         client.expect_messages("spooled", range(201))
 
 
+def release_key(release):
+    return [int(number) for number in re.findall(r"\d+", release)[:3]]
+
+
 def upgrade(executables, directory, tenants, settings, stop_signal):
+    """Returns whether the first executable may use the schema of the second."""
     old_executable, new_executable = executables
     checks = []
     with Broker(old_executable, directory, settings) as old:
@@ -312,6 +321,7 @@ def upgrade(executables, directory, tenants, settings, stop_signal):
     with Broker(new_executable, directory, settings) as new:
         new.wait_until_ready()
         new_version = new.schema_version()
+        required = new.query(f"SELECT oldest_release FROM queen.schema_version WHERE version > {old_version}").split()
         clients = [Client(new, tenant) for tenant in tenants]
         expect(clients[0].get("system/grants"), grants)
         for tenant, _, responses in checks:
@@ -324,12 +334,15 @@ def upgrade(executables, directory, tenants, settings, stop_signal):
         expect(clients[0].get("/health"), {"status": "healthy"})
         assert " ERROR " not in new.log.read_text(), "the new broker logged an error"
 
+    old_release = release_key(subprocess.check_output([old_executable, "--version"], text=True))
+    can_go_back = all(release_key(release) <= old_release for release in required)
     with Broker(old_executable, directory, settings) as old:
-        if new_version == old_version:
+        if can_go_back:
             old.wait_until_ready()
         else:
             wait_for("the old broker to refuse the schema", lambda: "is newer than" in old.log.read_text())
     print(f"schema version {old_version} to {new_version} after {stop_signal.name}: {len(checks)} checks passed")
+    return can_go_back
 
 
 def main():
@@ -337,10 +350,12 @@ def main():
         sys.exit(__doc__)
     tenancy = {"QUEEN_TENANCY_HEADER": "on", "QUEEN_LOG_GROUPS": "2"}
     for tenants, settings, stop_signal in [([None], {}, signal.SIGTERM), (TENANTS, tenancy, signal.SIGKILL)]:
-        with tempfile.TemporaryDirectory() as directory:
-            # Under root, PostgreSQL runs as another user.
-            os.chmod(directory, 0o755)
-            upgrade(sys.argv[1:], Path(directory), tenants, settings, stop_signal)
+        for executables in [sys.argv[1:], reversed(sys.argv[1:])]:
+            with tempfile.TemporaryDirectory() as directory:
+                # Under root, PostgreSQL runs as another user.
+                os.chmod(directory, 0o755)
+                if not upgrade(executables, Path(directory), tenants, settings, stop_signal):
+                    break
 
 
 if __name__ == "__main__":

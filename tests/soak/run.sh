@@ -2,18 +2,26 @@
 # Runs three brokers under full load from all libraries, with restarts and kills, and checks what
 # the clients saw. After a failure, it keeps the logs and the history.
 #
-#   bash tests/soak/run.sh [--broker PATH] [--minutes MINUTES] [--port PORT]
+#   bash tests/soak/run.sh [OPTION VALUE]...
 #
-#   --broker   broker executable (default: build it in release mode)
-#   --minutes  duration of the load (default: 30)
-#   --port     the first of the brokers' three ports (default: 31000)
+#   --broker       broker executable (default: build it in release mode)
+#   --minutes      duration of the load (default: 30)
+#   --port         the first of the brokers' three ports (default: 31000)
+#   --old-broker   instead of the faults, makes a rolling upgrade from this executable, and goes back
+#   --old-sources  the source tree with the libraries of that release (default: this one)
+#   --rust-client  the executable of client.rs (default: build it in each source tree)
+#   --logs         a directory that gets a copy of the logs
 set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/../../tuning/prerequisites.sh"
 
-broker="" minutes=30 port=31000
+broker="" minutes=30 port=31000 old_broker="" old_sources=. rust_client="" logs=""
 while [ $# -gt 0 ]; do
   case $1=${2:-} in
     --broker=?*) broker=$(realpath "$2") ;;
+    --old-broker=?*) old_broker=$(realpath "$2") ;;
+    --old-sources=?*) old_sources=$(realpath "$2") ;;
+    --rust-client=?*) rust_client=$(realpath "$2") ;;
+    --logs=?*) logs=$(realpath "$2") ;;
     --minutes=[0-9]*) minutes=$2 ;;
     --port=[1-9]*) port=$2 ;;
     *) say "invalid argument: ${*:1:2}; see the top of tests/soak/run.sh for usage" && exit 2 ;;
@@ -29,15 +37,29 @@ if [ -z "$broker" ]; then
   cargo build --release --locked --bin queen
   broker=$target_dir/release/queen
 fi
-CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_DEV_DEBUG=false \
-  cargo build --locked -p queen-soak --target-dir "$target_dir/soak"
+
+# build_clients SOURCES TARGET_DIR
+build_clients() (
+  cd "$1"
+  if [ -z "$rust_client" ]; then
+    CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_DEV_DEBUG=false cargo build --locked -p queen-soak --target-dir "$2"
+  fi
+  cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund
+)
+
+build_clients . "$target_dir/soak"
+upgrade=()
+if [ -n "$old_broker" ]; then
+  build_clients "$old_sources" "$old_sources/target/soak"
+  upgrade=(--old-broker "$old_broker" --old-sources "$old_sources"
+    --old-rust-client "${rust_client:-$old_sources/target/soak/debug/soak-client}")
+fi
 python=${QUEEN_TEST_PYTHON:-$target_dir/soak/venv/bin/python}
 if [ -z "${QUEEN_TEST_PYTHON:-}" ]; then
   require_venv
   python3 -m venv "$target_dir/soak/venv"
   "$python" -m pip install --quiet --disable-pip-version-check --editable clients/python
 fi
-(cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund)
 
 dir=$(mktemp -d)
 chmod 711 "$dir"
@@ -56,14 +78,15 @@ pg_ctl() {
 clean_up() {
   local status=$?
   if pg_ctl status >/dev/null 2>&1; then pg_ctl stop --mode immediate; fi
+  if [ -n "$logs" ]; then cp "$dir"/*.log "$logs"; fi
   if [ "$status" -eq 0 ]; then rm -rf "$dir"; else say "the logs and the history are in $dir"; fi
 }
 trap clean_up EXIT
 
 pg_ctl initdb -o '--username queen --auth trust --encoding UTF8 --no-locale --no-sync'
 pg_ctl start -o "-h '' -p 5432 -k '$dir/postgresql'" >"$dir/postgresql.log" 2>&1
-say "running for $minutes minutes in $dir"
-env -u DATABASE_URL -u QUEEN_ADVERTISE_ADDR no_proxy=127.0.0.1 PYTHONPATH="$PWD/clients/python" \
+say "running in $dir"
+env -u DATABASE_URL -u QUEEN_ADVERTISE_ADDR no_proxy=127.0.0.1 \
   PG_HOST="$dir/postgresql" PG_PORT=5432 PG_USER=queen PG_DATABASE=postgres \
   "$python" -B tests/soak/soak.py --dir "$dir" --broker "$broker" --port "$port" --minutes "$minutes" \
-  --rust-client "$target_dir/soak/debug/soak-client" --node "${QUEEN_TEST_NODE:-node}"
+  --rust-client "${rust_client:-$target_dir/soak/debug/soak-client}" --node "${QUEEN_TEST_NODE:-node}" "${upgrade[@]}"

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from checker import QUEUE_KINDS, Checker
 
-HERE = Path(__file__).parent
+ROOT = Path(__file__).resolve().parents[2]
 CLIENT_FAULT_INTERVAL_S = 8
 BROKER_FAULT_INTERVAL_S = 35
 SAMPLE_INTERVAL_S = 5
@@ -61,13 +61,8 @@ class Soak:
     def __init__(self, options):
         self.options, self.dir = options, options.dir
         self.urls = [f"http://127.0.0.1:{options.port + index}" for index in range(3)]
-        self.commands = {
-            "rust": [options.rust_client],
-            "python": [sys.executable, HERE / "client.py"],
-            "javascript": [options.node, HERE / "client.mjs"],
-            "http": [sys.executable, HERE / "jobs.py"],
-            "patterns": [sys.executable, HERE / "patterns.py"],
-        }
+        self.executable = options.broker
+        self.commands = self.client_commands(ROOT, options.rust_client)
         self.start, self.duration_s = time.monotonic(), 60 * options.minutes
         self.history = open(self.dir / "history", "ab")
         self.checker = Checker(self.dir / "history", self.violation)
@@ -76,6 +71,17 @@ class Soak:
         self.samples = collections.defaultdict(list)
         self.faults = collections.Counter()
         self.violations = 0
+
+    def client_commands(self, sources, rust_client):
+        """The clients of a source tree, which use its libraries."""
+        python = ["env", f"PYTHONPATH={sources}/clients/python", sys.executable]
+        return {
+            "rust": [rust_client],
+            "python": [*python, sources / "tests/soak/client.py"],
+            "javascript": [self.options.node, sources / "tests/soak/client.mjs"],
+            "http": [*python, sources / "tests/soak/jobs.py"],
+            "patterns": [*python, sources / "tests/soak/patterns.py"],
+        }
 
     def elapsed_s(self):
         return time.monotonic() - self.start
@@ -103,7 +109,7 @@ class Soak:
         name = f"broker-{index}"
         own = {"PORT": str(self.options.port + index), "QUEEN_DATA_DIR": str(self.dir / name)}
         env = os.environ | BROKER_ENV | own
-        self.brokers[index] = self.spawn(name, [self.options.broker], env=env)
+        self.brokers[index] = self.spawn(name, [self.executable], env=env)
         deadline = time.monotonic() + 60
         while True:
             try:
@@ -221,7 +227,7 @@ class Soak:
                     due[activity] = time.monotonic() + delay_s
             time.sleep(0.1)
 
-    def start_all(self):
+    def start_all(self, clients_per_language):
         for index in range(3):
             yield from self.start_broker(index)
         self.checker.moved_at = time.monotonic()
@@ -232,14 +238,17 @@ class Soak:
         for kind, lane in itertools.product(["presence", "visitors"], range(3)):
             body = json.dumps({"queue": f"{kind}.{lane}", "options": presence})
             self.request(0, "/api/v1/ephemeral/configure", body.encode())
-        for language in 2 * list(self.commands):
+        for language in clients_per_language * list(self.commands):
             self.start_watched_client(language)
 
-    def stop_all(self):
-        # Each lane must still work after the last fault, or is reported as stalled.
-        end = time.monotonic()
-        while not self.checker.has_progressed_since(end):
+    def wait_for_progress(self):
+        """Each lane must succeed once more, or is reported as stalled."""
+        start = time.monotonic()
+        while not self.checker.has_progressed_since(start):
             yield 0.2
+
+    def stop_all(self):
+        yield from self.wait_for_progress()
         yield from self.stop_clients(list(self.clients))
         self.start_client("http", "drain")
         deadline = time.monotonic() + DRAIN_TIMEOUT_S
@@ -276,20 +285,72 @@ class Soak:
                 self.violation(f"{log.name}: {found[0]}")
 
     def run(self):
-        self.drive(self.start_all())
+        self.drive(self.start_all(clients_per_language=2))
         self.start = time.monotonic()
         duration = iter([self.duration_s])
         background = [self.sample(), self.show_progress()]
         self.drive(duration, self.replace_clients(), self.restart_brokers(), background=background)
         self.drive(self.stop_all())
+        self.check_levels()
+
+    def report(self):
         tables = dict(Totals=self.checker.totals, Faults=self.faults, Errors=self.checker.errors)
         for title, counts in tables.items():
             print(f"\n{title}")
             for key, count in sorted(counts.items()):
                 print(f"  {count:>12,}  {', '.join(key)}")
-        self.check_levels()
         self.check_logs()
         self.say(f"{self.violations} violations")
+
+
+class RollingUpgrade(Soak):
+    """Upgrades the brokers and then the libraries, and goes back. Nothing is killed, so no call may fail."""
+
+    def roll_brokers(self, executable):
+        self.executable = executable
+        for index in range(3):
+            self.say(f"restart broker {index} as {executable}")
+            self.faults["broker stop", str(index)] += 1
+            self.checker.moved_at = float("inf")
+            yield from self.stop_broker(index)
+            yield from self.start_broker(index)
+            self.checker.moved_at = time.monotonic()
+            yield from self.wait_for_listings()
+            yield 2
+            yield from self.wait_for_progress()
+
+    def wait_for_listings(self):
+        """A broker lists a peer as unreachable if it cannot decode that peer's part of a listing."""
+        deadline = time.monotonic() + 30
+        for index, listing in itertools.product(range(3), ["queues", "services", "topics", "connections"]):
+            while peers := json.loads(self.request(index, f"/api/v1/activity/{listing}"))["unreachable"]:
+                if time.monotonic() > deadline:
+                    sys.exit(f"broker {index} cannot list the {listing} of {peers}")
+                yield 0.2
+            yield 0
+
+    def roll_clients(self, commands):
+        self.say("replace the clients")
+        self.commands, previous = commands, list(self.clients)
+        for language in commands:
+            self.start_watched_client(language)
+        yield from self.wait_for_progress()
+        yield from self.stop_clients(previous)
+
+    def run(self):
+        options, new_clients = self.options, self.commands
+        old_clients = self.client_commands(options.old_sources, options.old_rust_client)
+        self.executable, self.commands = options.old_broker, old_clients
+        for step in [
+            self.start_all(clients_per_language=1),
+            self.wait_for_progress(),
+            self.roll_brokers(options.broker),
+            self.roll_clients(new_clients),
+            self.roll_clients(old_clients),
+            self.roll_brokers(options.old_broker),
+            self.stop_all(),
+        ]:
+            self.drive(step)
 
 
 def main():
@@ -297,10 +358,14 @@ def main():
     types = {"dir": Path, "port": int, "minutes": float}
     for name in [*types, "broker", "rust-client", "node"]:
         parser.add_argument(f"--{name}", type=types.get(name), required=True)
-    soak = Soak(parser.parse_args())
+    for name in ["old-broker", "old-sources", "old-rust-client"]:
+        parser.add_argument(f"--{name}", type=Path)
+    options = parser.parse_args()
+    soak = RollingUpgrade(options) if options.old_broker else Soak(options)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     try:
         soak.run()
+        soak.report()
     finally:
         for process in soak.children:
             process.kill()

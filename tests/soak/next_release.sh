@@ -1,0 +1,57 @@
+#!/usr/bin/env bash
+# Builds a copy of this tree with one more peer message and one more column, and checks an upgrade
+# to that copy and back.
+#
+# With SEND_TO_OLD_PEERS=1, the copy ignores the versions of its links, and the check must fail.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+source tuning/prerequisites.sh
+require_rust
+
+sources=$PWD
+dir=$(mktemp -d "$target_dir/next-release.XXXXXX")
+trap 'rm -rf "$dir"' EXIT
+git ls-files -z | xargs -0 cp -a --parents -t "$dir"
+mkdir "$dir/target"
+cp -a "$target_dir"/{debug,jemalloc.site} "$dir/target"
+cd "$dir"
+
+# build OUTPUT. Including a test selects the features with which the dependencies are already built.
+build() {
+  cargo build --locked --target-dir target --workspace --bin queen --bin soak-client --test tidy
+  cp target/debug/queen "$1"
+}
+
+# edit FILE SED_SCRIPT
+edit() {
+  sed -E -i.before "$2" "$1"
+  if cmp -s "$1" "$1.before"; then say "this edit no longer applies to $1: $2" && exit 1; fi
+}
+
+build queen-old
+
+version=$(($(sed -En 's/^const VERSIONS.*=([0-9]+);/\1/p' src/cluster/handshake.rs) + 1))
+edit src/cluster/handshake.rs "/^const VERSIONS/ s/[0-9]+;/$version;/"
+edit src/messaging/message.rs '/^pub enum Message /,/^}/ s/^}/Greeting }/'
+edit src/messaging/message.rs 's/Message::Census\(_\)/& | Message::Greeting/'
+edit src/messaging/lib.rs 's/Message::Census\(_\)/& | Message::Greeting/'
+edit src/messaging/lib.rs '/&Message::Census\(report\) =>/ i Message::Greeting => return eprintln!("received a greeting"),'
+edit src/server/request/links.rs "/LinkEvent::Opened\(sender\) => \{/ a \
+  if sender.version() >= $version || std::env::var_os(\"SEND_TO_OLD_PEERS\").is_some() { \
+    let (fields, body) = Message::Greeting.encode(runtime::now()); \
+    sender.send(0, None, fields, body); \
+  }"
+
+column="ALTER TABLE queen.durable_cursor ADD later integer NOT NULL DEFAULT 0;"
+echo "$column" >>src/postgres/schema/tables.sql
+edit src/postgres/schema/mod.rs \
+  "/^const MIGRATIONS/,/^\];/ s/^\];/Migration { oldest_release: env!(\"CARGO_PKG_VERSION\"), sql: \"$column\" }];/"
+
+build queen-new
+
+bash tests/soak/run.sh --broker queen-new --old-broker queen-old --old-sources "$sources" \
+  --rust-client target/debug/soak-client --logs .
+for text in "migrating the database schema" "received a greeting"; do
+  grep -c "$text" broker-*.log || { say "no broker has logged: $text" && exit 1; }
+done
+tests/upgrade.py "$dir/queen-old" "$dir/queen-new"

@@ -44,8 +44,8 @@ metadata:
 spec:
   replicas: 3
   serviceName: queen-pods
-  # Pods start together. An update still replaces them one at a time, so scale to 0 before a
-  # release that migrates the schema (docs/operations/deployment.md).
+  # Pods start together. An update still replaces them one at a time, so scale to 0 before an
+  # upgrade that needs a full stop (docs/operations/deployment.md).
   podManagementPolicy: Parallel
   minReadySeconds: 5
   selector:

@@ -63,7 +63,7 @@ fn call(
     let mut chunk = vec![0; CHUNK_BYTES];
     while keep_waiting() {
         match decoder.next(&mut input)? {
-            Some(Frame::Ping) => send(stream, &Frame::Ping)?,
+            Some(Frame::Ping(_)) => send(stream, &Frame::Ping(Bytes::new()))?,
             Some(Frame::Stopping | Frame::GoAway) => {}
             Some(response) => return Ok(response),
             None => match stream.read(&mut chunk)? {

@@ -7,17 +7,18 @@
 //! | is stopping | `can_lead` in its heartbeat | one heartbeat interval |
 //! | has crashed | its database connection is gone and a handshake fails | one heartbeat interval |
 //! | has a stalled engine | `can_lead` in its heartbeat | the failure timeout |
+//! | is excluded | `can_lead` in its heartbeat | three heartbeat intervals |
 //! | is frozen or cut off | its heartbeat counter | the failure timeout |
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use super::detector::{FAILURE_TIMEOUT, FailureDetector};
-use super::reachability::Reachability;
+use super::link_monitor::LinkMonitor;
 use super::spool_reports::SpoolReporter;
 use super::store::{ClusterStore, Commit, Report, Snapshot};
 use super::view::{BrokerInfo, SpoolReport, State, View};
@@ -47,9 +48,6 @@ pub struct HeartbeatConfig {
     pub engine_health: Box<dyn Fn() -> EngineHealth + Send>,
     /// Called before the shard cores see the new role.
     pub on_role_change: Box<dyn Fn(LogGroup, Role) + Send>,
-    /// Receives the assignment of ephemeral queues to brokers, before the shard cores see the new
-    /// view.
-    pub on_placement: Box<dyn Fn(Placement) + Send>,
 }
 
 /// The condition of this broker's durable engines, reported with each heartbeat.
@@ -72,30 +70,46 @@ pub struct HeartbeatThread {
 }
 
 impl HeartbeatThread {
-    /// Starts the thread, which first runs `set_up`.
+    /// Starts this thread and the link monitor, each of which first calls `set_up` with its name.
+    /// `on_placement` receives the assignment of ephemeral queues to brokers, before the shard cores
+    /// see a new view.
     pub fn start(
         config: HeartbeatConfig,
-        set_up: impl FnOnce() + Send + 'static,
+        on_placement: Box<dyn Fn(Placement) + Send>,
+        set_up: impl Fn(&'static str) + Clone + Send + 'static,
     ) -> io::Result<HeartbeatThread> {
+        let cluster = Arc::clone(&config.cluster);
+        let monitor = Arc::new(LinkMonitor { cluster, on_placement: Mutex::new(on_placement) });
+        let exiting = Arc::<AtomicBool>::default();
+        let monitor_thread = thread::Builder::new().name("link-monitor".into()).spawn({
+            let (monitor, exiting, set_up) =
+                (Arc::clone(&monitor), Arc::clone(&exiting), set_up.clone());
+            move || {
+                set_up("link monitor");
+                monitor.run(&exiting);
+            }
+        })?;
         let heartbeat = Heartbeat {
             config,
             connection: None,
             detector: FailureDetector::default(),
-            reachability: Reachability::default(),
+            monitor,
+            monitor_thread,
+            is_yielding: false,
             spool_reporter: SpoolReporter::default(),
             state: State::default(),
             failing_since: None,
             asked_peer_at: Instant::now(),
             peers_asked: 0,
             resigning: Arc::default(),
-            exiting: Arc::default(),
+            exiting,
         };
         Ok(HeartbeatThread {
             cluster: Arc::clone(&heartbeat.config.cluster),
             resigning: Arc::clone(&heartbeat.resigning),
             exiting: Arc::clone(&heartbeat.exiting),
-            thread: Some(thread::Builder::new().name("heartbeat".into()).spawn(|| {
-                set_up();
+            thread: Some(thread::Builder::new().name("heartbeat".into()).spawn(move || {
+                set_up("heartbeat");
                 heartbeat.run();
             })?),
         })
@@ -110,6 +124,9 @@ impl HeartbeatThread {
     /// Invites the other brokers to take over. A lone broker keeps leading while it drains.
     pub fn resign(&self) {
         self.resigning.store(true, Ordering::Relaxed);
+        if let Some(local) = self.cluster.assessment.load().placement.local {
+            self.cluster.exclusion().on_stopping(local);
+        }
         if let Some(thread) = &self.thread {
             thread.thread().unpark();
         }
@@ -131,7 +148,10 @@ struct Heartbeat {
     config: HeartbeatConfig,
     connection: Option<Connection>,
     detector: FailureDetector,
-    reachability: Reachability,
+    monitor: Arc<LinkMonitor>,
+    monitor_thread: JoinHandle<()>,
+    /// See [`Snapshot::should_yield`].
+    is_yielding: bool,
     spool_reporter: SpoolReporter,
     state: State,
     /// Since when heartbeats have failed although the database is up.
@@ -165,7 +185,6 @@ impl Heartbeat {
             }
             self.state.heartbeat_error = result.err().map(|error| error.to_string());
             self.check_lapse();
-            self.check_reachability();
             self.config.cluster.publish(&self.state);
             if self.state.heartbeat_error.is_some()
                 && let Some(view) = self.newer_view_from_peer()
@@ -186,6 +205,8 @@ impl Heartbeat {
                 tracing::debug!(%error, "could not leave the cluster");
             }
         }
+        self.monitor_thread.thread().unpark();
+        self.monitor_thread.join().expect("the link monitor does not panic");
     }
 
     /// Updates this broker's spool reports. An evicted broker still reports under its former name.
@@ -214,19 +235,6 @@ impl Heartbeat {
             self.state.heartbeat_error.is_some() && (self.config.engine_health)().is_database_up;
         self.failing_since = is_failing.then(|| self.failing_since.unwrap_or_else(Instant::now));
         self.state.has_lapsed = self.failing_since.is_some_and(|it| it.elapsed() > FAILURE_TIMEOUT);
-    }
-
-    fn check_reachability(&mut self) {
-        let cluster = &self.config.cluster;
-        // The peers close their links to a broker that is about to exit.
-        let has_peers = !self.resigning.load(Ordering::Relaxed)
-            && self.state.view.as_ref().is_some_and(|view| view.placement.peers().next().is_some());
-        let links = cluster.inbound_links.load(Ordering::Relaxed);
-        let is_unreachable = self.reachability.observe(has_peers, links, Instant::now());
-        if is_unreachable && !self.state.is_unreachable {
-            tracing::warn!("no other broker can connect to this one");
-        }
-        self.state.is_unreachable = is_unreachable;
     }
 
     /// Reconnects whenever the engine has, so that both use the same server after a failover.
@@ -263,12 +271,24 @@ impl Heartbeat {
                 Instant::now(),
             );
             failed.extend(crashed_brokers(&snapshot));
+            self.is_yielding = snapshot.should_yield();
+            let links = self.config.cluster.assessment.load_full();
+            let is_current = self.state.view.as_deref() == Some(&snapshot.view);
+            let unstored = links.excluded.iter().find(|it| !snapshot.view.excluded.contains(it));
             if !failed.is_empty() {
                 tracing::info!(?failed, "evicting brokers that stopped sending heartbeats");
                 store.evict(&snapshot.view, &failed)?;
+            } else if is_current && links.should_rejoin && !report.is_stopping {
+                tracing::info!("joining the cluster again after an exclusion");
+                store.evict(
+                    &snapshot.view,
+                    std::slice::from_ref(&self.config.cluster.incarnation),
+                )?;
+            } else if is_current && let Some(&broker) = unstored {
+                store.exclude(broker)?;
             } else if let Some(log_group) = self.group_to_lead(&report, &snapshot) {
                 store.elect_self(&snapshot.view, log_group)?;
-            } else if self.state.view.as_deref() == Some(&snapshot.view) {
+            } else if is_current {
                 self.state.leader_errors = snapshot
                     .leaders
                     .into_iter()
@@ -320,12 +340,12 @@ impl Heartbeat {
         let EngineHealth { silence, error, .. } = (self.config.engine_health)();
         let stalled = silence > FAILURE_TIMEOUT;
         let is_stopping = self.resigning.load(Ordering::Relaxed);
-        Report { can_lead: !stalled && !is_stopping, is_stopping, error }
+        Report { can_lead: !stalled && !is_stopping && !self.is_yielding, is_stopping, error }
     }
 
     /// Chooses a log group that has no working leader, or else one that evens out the load.
     fn group_to_lead(&self, report: &Report, snapshot: &Snapshot) -> Option<LogGroup> {
-        if !report.can_lead {
+        if !report.can_lead || self.is_yielding {
             return None;
         }
         let cluster = &self.config.cluster;
@@ -371,7 +391,8 @@ impl Heartbeat {
             ?roles,
             "cluster view changed"
         );
-        (self.config.on_placement)(view.placement.clone());
+        self.config.cluster.exclusion().set_view(view.placement.clone(), &view.excluded);
+        self.monitor.apply(true);
         for (log_group, &role) in roles.iter().enumerate() {
             if role != self.state.role(log_group) {
                 (self.config.on_role_change)(log_group, role);
@@ -381,6 +402,7 @@ impl Heartbeat {
         self.state.roles = roles;
         self.state.leader_errors.clear();
         self.config.cluster.publish(&self.state);
+        self.monitor_thread.thread().unpark();
     }
 
     fn advertised_address(&self, database: &ConnectOptions) -> String {

@@ -8,7 +8,6 @@ use std::collections::VecDeque;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hashbrown::HashMap;
@@ -247,14 +246,13 @@ impl Inbound {
             peer.link.send(frame);
         }
 
-        self.cluster.inbound_links.fetch_add(1, Ordering::Relaxed);
+        peer.link.reports_on.get_or_init(|| Arc::clone(&self.cluster));
         let id = host::open_link(&peer.link, None, &*self.host);
         let on_frame = |frame| match frame {
             Frame::Message { fields, body } => host::receive(&*self.host, id, fields, body),
             frame => self.on_frame(&peer, generation, frame),
         };
         let reason = peer.link.run(on_frame).await;
-        self.cluster.inbound_links.fetch_sub(1, Ordering::Relaxed);
         tracing::debug!(reason, "inbound peer link closed");
 
         self.peers.borrow_mut().remove(&generation);
@@ -316,6 +314,7 @@ impl Inbound {
                     self.host.on_half_close(request_id(number));
                 }
             }
+            Frame::Ping(_) => {}
             Frame::GetView => {
                 let state = self.cluster.state();
                 let json = serde_json::to_vec(&PeerStatus {

@@ -14,7 +14,8 @@
 //! ```
 //!
 //! Ephemeral requests take the same path to the owner of their queue, through `owner_client`.
-//! The same links carry the one-way `messages` of calls.
+//! The same links carry the one-way `messages` of calls. When links fail, the `link_monitor`
+//! moves ephemeral queues by the rule in `exclusion`.
 //!
 //! A `link` starts with a `handshake` on the peer's HTTP port and then carries `frame`s. Requests
 //! and responses are opaque here; the [`Host`] encodes and executes them.
@@ -23,6 +24,7 @@ mod backlog;
 mod blocking;
 mod credits;
 mod detector;
+mod exclusion;
 mod frame;
 mod handshake;
 mod heartbeat;
@@ -30,10 +32,10 @@ mod host;
 mod inbound;
 mod leader_client;
 mod link;
+mod link_monitor;
 mod messages;
 mod outbound;
 mod owner_client;
-mod reachability;
 mod secret;
 mod spool_reports;
 mod store;
@@ -43,6 +45,7 @@ mod view;
 
 use std::time::Duration;
 
+pub use exclusion::{Assessment, Exclusion, LinkReport};
 pub use frame::{PeerRequest, PeerResponse};
 pub use handshake::{Handshake, PEER_PATH};
 pub use heartbeat::{EngineHealth, HeartbeatConfig, HeartbeatThread};
@@ -52,7 +55,7 @@ pub use leader_client::{LeaderClient, RequestKind};
 pub use messages::{LinkEvent, MessageLink};
 pub use outbound::RemoteDelivery;
 pub use owner_client::{BrokerStatus, OwnerClient, OwnerError, OwnerHost, OwnerRequest, Target};
-pub use view::{Cluster, DepartedBroker, JoinState};
+pub use view::{BrokenLink, Cluster, DepartedBroker, JoinState};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -3,9 +3,10 @@
 //! Frames queued during one event-loop iteration leave in a single write. Both ends send pings,
 //! so a frozen or unreachable peer is detected even if only long polls are in flight.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, mem};
 
@@ -13,6 +14,7 @@ use bytes::buf::Chain;
 use bytes::{Buf, Bytes, BytesMut};
 use uuid::Uuid;
 
+use super::Cluster;
 use super::backlog::LinkCharge;
 use super::credits::Credits;
 use super::frame::{self, Decoder, Frame};
@@ -66,7 +68,9 @@ pub(super) struct Link {
     /// Time since the last input. It is advanced per ping rather than by the clock, so a pause of
     /// this process does not count.
     silence: Cell<Duration>,
-    last_input: Cell<MonoTime>,
+    pub(super) last_input: Cell<MonoTime>,
+    /// If set, pings carry the state of this broker's links.
+    pub(super) reports_on: OnceCell<Arc<Cluster>>,
     closes_after_flush: Cell<bool>,
     close_reason: RefCell<Option<String>>,
 }
@@ -94,6 +98,7 @@ impl Link {
             wake_writer: Notify::new(),
             silence: Cell::default(),
             last_input: Cell::new(runtime::now()),
+            reports_on: OnceCell::new(),
             closes_after_flush: Cell::new(false),
             close_reason: RefCell::default(),
         });
@@ -280,7 +285,6 @@ impl Link {
             self.last_input.set(runtime::now());
             while let Some(frame) = decoder.next(&mut input)? {
                 match frame {
-                    Frame::Ping => {}
                     Frame::Credit { id } => self.credits.borrow_mut().on_credit(id),
                     frame => on_frame(frame)?,
                 }
@@ -325,7 +329,9 @@ impl Link {
         if self.silence.get() >= SILENCE_TIMEOUT {
             self.close("the peer stopped responding");
         } else {
-            self.send(&Frame::Ping);
+            let report = self.reports_on.get().map(|cluster| cluster.exclusion().report());
+            let json = report.map(|it| serde_json::to_vec(&it).expect("it has only numbers"));
+            self.send(&Frame::Ping(json.unwrap_or_default().into()));
         }
     }
 }

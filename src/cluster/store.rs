@@ -19,7 +19,7 @@ use super::secret::Secret;
 use super::view::{BrokerInfo, DepartedBroker, SpoolReport, View};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{ConnectOptions, DbError, ServerRules, Session};
-use queen_types::{LogGroup, Placement};
+use queen_types::{BrokerNumber, LogGroup, Placement};
 
 /// Shorter than the failure timeout, so that a broker can replace a dead connection in time.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -36,7 +36,7 @@ pub(super) enum Commit {
 /// The status that a broker publishes with each heartbeat.
 #[derive(Default)]
 pub(super) struct Report {
-    /// False if the broker is stopping or its engine has stalled.
+    /// False if the broker is stopping, its engine has stalled, or it yields after its exclusion.
     pub(super) can_lead: bool,
     pub(super) is_stopping: bool,
     /// Why its engine cannot commit.
@@ -48,12 +48,22 @@ pub(super) struct Snapshot {
     pub(super) view: View,
     /// The heartbeat counter of each other broker.
     pub(super) counters: Vec<(String, i64)>,
+    /// Whether another broker can lead and is not excluded. It is evicted if its heartbeats stop.
+    has_candidate: bool,
     /// The latest report of each log group's leader.
     pub(super) leaders: BTreeMap<LogGroup, Report>,
     /// The brokers whose last heartbeat came from a connection that no longer exists.
     pub(super) disconnected: Vec<BrokerInfo>,
     /// Whether a former broker has left a spool report.
     pub(super) has_departed: bool,
+}
+
+impl Snapshot {
+    /// Whether this broker must leave the lead to another, which more brokers can reach.
+    pub(super) fn should_yield(&self) -> bool {
+        let local = self.view.placement.local;
+        self.has_candidate && local.is_some_and(|local| self.view.excluded.contains(&local))
+    }
 }
 
 pub(super) struct ClusterStore {
@@ -68,6 +78,7 @@ struct Statements {
     join: Statement,
     elect: Statement,
     remove: Statement,
+    exclude: Statement,
     report_spools: Statement,
 }
 
@@ -92,6 +103,7 @@ impl ClusterStore {
                 join: client.prepare(include_str!("sql/join.sql")).await?,
                 elect: client.prepare(include_str!("sql/elect.sql")).await?,
                 remove: client.prepare(include_str!("sql/remove.sql")).await?,
+                exclude: client.prepare(include_str!("sql/exclude.sql")).await?,
                 report_spools: client.prepare(include_str!("sql/report_spools.sql")).await?,
             })
         })?;
@@ -126,9 +138,11 @@ impl ClusterStore {
                     last_joined: first.try_get("joins")?,
                     ..Placement::default()
                 },
+                excluded: Vec::new(),
                 secret: Secret(first.try_get("secret")?),
             },
             counters: Vec::new(),
+            has_candidate: false,
             disconnected: Vec::new(),
             has_departed: first.try_get("has_departed")?,
             leaders: BTreeMap::new(),
@@ -145,13 +159,20 @@ impl ClusterStore {
                 snapshot.view.placement.owners.push(broker.number);
             }
             snapshot.view.placement.incarnations.extend(broker.identity());
+            let is_excluded: bool = row.try_get("is_excluded")?;
+            if is_excluded {
+                snapshot.view.excluded.push(broker.number);
+            }
             if row.try_get("is_disconnected")? {
                 snapshot.disconnected.push(broker.clone());
             }
             if broker.incarnation == self.cluster.incarnation {
                 snapshot.view.placement.local = Some(broker.number);
             } else {
-                snapshot.counters.push((broker.incarnation.clone(), row.try_get("heartbeats")?));
+                let heartbeats = row.try_get("heartbeats")?;
+                self.cluster.exclusion().on_heartbeat(broker.number, heartbeats);
+                snapshot.counters.push((broker.incarnation.clone(), heartbeats));
+                snapshot.has_candidate |= !is_excluded && row.try_get("can_lead")?;
             }
             for log_group in row.try_get::<_, Vec<i32>>("log_groups")? {
                 let status = Report {
@@ -184,6 +205,10 @@ impl ClusterStore {
     /// Removes brokers, unless `view` is out of date.
     pub(super) fn evict(&mut self, view: &View, incarnations: &[String]) -> Result<(), DbError> {
         self.query(|all| &all.remove, &[&incarnations, &view.version]).map(drop)
+    }
+
+    pub(super) fn exclude(&mut self, broker: BrokerNumber) -> Result<(), DbError> {
+        self.query(|all| &all.exclude, &[&broker]).map(drop)
     }
 
     pub(super) fn report_spools(&mut self, reports: &[&SpoolReport]) -> Result<(), DbError> {

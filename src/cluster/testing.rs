@@ -3,6 +3,7 @@
 use bytes::BytesMut;
 use uuid::Uuid;
 
+use super::LinkReport;
 use super::frame::{Decoder, Frame, PeerRequest, PeerResponse, encode_fragment};
 use super::handshake::Handshake;
 use super::secret::Secret;
@@ -47,6 +48,10 @@ pub fn sample_frames() -> Vec<(&'static str, BytesMut)> {
     let request = PeerRequest { payload: "request".into(), waited_ms: 3, connection: 4 };
     let http = EncodedResponse::from_parts(Written { status: 200, body_bytes: 2 }, "\r\n{}".into());
     let response = PeerResponse { http: http.expect("it is complete"), lease_id: Some(lease_id) };
+    let report: LinkReport =
+        serde_json::from_str(r#"{"silence_ms":{"1":2},"absence_ms":{"1":2},"excluded":[3]}"#)
+            .expect("it is valid");
+    let report = serde_json::to_vec(&report).expect("it has only numbers");
     let frames = [
         ("Request", Frame::Request { id, request }),
         ("Response", Frame::Response { id, response }),
@@ -62,7 +67,7 @@ pub fn sample_frames() -> Vec<(&'static str, BytesMut)> {
         ("GoAway", Frame::GoAway),
         ("GetView", Frame::GetView),
         ("View", Frame::View("{}".into())),
-        ("Ping", Frame::Ping),
+        ("Ping", Frame::Ping(report.into())),
     ];
     let mut out = BytesMut::new();
     encode_fragment(&b"part"[..], &mut out);

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::thread::Thread;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::detector::FAILURE_TIMEOUT;
+use super::exclusion::{Assessment, Exclusion};
 use super::secret::Secret;
 use queen_runtime::{self as runtime, Notifier, WakeReceiver};
 use queen_types::{
@@ -45,8 +46,10 @@ pub(super) struct View {
     #[serde(rename = "members")]
     pub(super) brokers: Vec<BrokerInfo>,
     pub(super) leaders: BTreeMap<LogGroup, BrokerInfo>,
-    /// Determines the broker that owns each ephemeral queue.
+    /// Determines the broker that owns each ephemeral queue, unless links have failed.
     pub(super) placement: Placement,
+    /// The exclusions that have been stored.
+    pub(super) excluded: Vec<BrokerNumber>,
     #[serde(skip)]
     pub(super) secret: Secret,
 }
@@ -68,6 +71,14 @@ pub struct DepartedBroker {
     pub buffered: u64,
 }
 
+/// Says that the broker `from_id` has not reached the broker `to_id` for two seconds.
+pub struct BrokenLink {
+    pub from_id: String,
+    pub to_id: String,
+    pub from_address: String,
+    pub to_address: String,
+}
+
 /// The response to `GetView`: what a broker can tell a peer that has no database connection.
 #[derive(Serialize, Deserialize)]
 pub(super) struct PeerStatus {
@@ -76,11 +87,18 @@ pub(super) struct PeerStatus {
 }
 
 /// Whether this broker is a member of the cluster, according to the latest view that it knows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum JoinState {
     /// It has not reached the database yet, and serves all queues by itself.
+    #[default]
     Pending,
+    /// It has joined, but no other broker has connected to it yet.
+    Unconfirmed,
     Joined,
+    /// It reaches fewer than half of the members, but may be among the last that work.
+    Isolated,
+    /// Its links have failed, and other brokers have taken over its queues.
+    Excluded,
     /// It has lost the database, and a peer has reported its eviction.
     Evicted,
     /// Its heartbeats have stopped for long enough to be evicted, and the database is not the cause.
@@ -100,8 +118,6 @@ pub(super) struct State {
     pub(super) has_lapsed: bool,
     /// Why a leader cannot commit, according to its latest heartbeat.
     pub(super) leader_errors: BTreeMap<LogGroup, String>,
-    /// There are other brokers, but none of them can connect to this one.
-    pub(super) is_unreachable: bool,
     /// This broker's own reports.
     pub(super) spool_reports: Vec<SpoolReport>,
     pub(super) departed: Vec<DepartedBroker>,
@@ -114,6 +130,10 @@ impl State {
 
     pub(super) fn broker(&self, incarnation: &str) -> Option<&BrokerInfo> {
         self.view.as_ref()?.brokers.iter().find(|broker| broker.incarnation == incarnation)
+    }
+
+    fn numbered(&self, number: BrokerNumber) -> Option<&BrokerInfo> {
+        self.view.as_ref()?.brokers.iter().find(|broker| broker.number == number)
     }
 
     /// The leader, if it is another broker, and the view for connecting to it.
@@ -133,8 +153,9 @@ pub struct Cluster {
     pub(super) heartbeat_thread: OnceLock<Thread>,
     pub(super) heartbeat_pulse: Pulse,
     pub(super) heartbeat_attempts: AtomicU64,
-    /// The open links that other brokers have made to any core.
-    pub(super) inbound_links: AtomicUsize,
+    exclusion: Mutex<Exclusion>,
+    /// The result of `exclusion` that is in force.
+    pub(super) assessment: ArcSwap<Assessment>,
 }
 
 impl Cluster {
@@ -147,7 +168,8 @@ impl Cluster {
             heartbeat_thread: OnceLock::new(),
             heartbeat_pulse: Pulse::default(),
             heartbeat_attempts: AtomicU64::new(0),
-            inbound_links: AtomicUsize::new(0),
+            exclusion: Mutex::default(),
+            assessment: ArcSwap::default(),
         }
     }
 
@@ -161,7 +183,7 @@ impl Cluster {
             (Some(_), None) => JoinState::Evicted,
             _ if state.has_lapsed || self.is_heartbeat_stalled() => JoinState::Lapsed,
             (None, _) => JoinState::Pending,
-            (Some(_), Some(_)) => JoinState::Joined,
+            (Some(_), Some(_)) => self.assessment.load().join_state,
         }
     }
 
@@ -183,23 +205,47 @@ impl Cluster {
         if state.roles.contains(&Role::Leader) { Role::Leader } else { state.role(0) }
     }
 
-    /// The reason for `/health`, if no other broker can connect to this one.
-    pub fn unreachable_reason(&self) -> Option<String> {
+    /// The broken links of this broker, and of those that it hears.
+    pub fn broken_links(&self) -> Vec<BrokenLink> {
         let state = self.state();
-        let local = state.broker(&self.incarnation).filter(|_| state.is_unreachable)?;
-        Some(format!(
-            "no other broker can connect to this one at {}, so the requests that they must forward \
-             to it fail; check the network and QUEEN_ADVERTISE_ADDR",
-            local.address
-        ))
+        let describe = |&[from, to]: &[BrokerNumber; 2]| {
+            let (from, to) = (state.numbered(from)?.clone(), state.numbered(to)?.clone());
+            Some(BrokenLink {
+                from_id: from.incarnation,
+                to_id: to.incarnation,
+                from_address: from.address,
+                to_address: to.address,
+            })
+        };
+        self.assessment.load().unreachable.iter().filter_map(describe).collect()
+    }
+
+    /// The reason for `/health`, if links from or to this broker have failed.
+    pub fn links_reason(&self) -> Option<String> {
+        let links = self.broken_links();
+        let own = links.iter().filter(|it| [&it.from_id, &it.to_id].contains(&&self.incarnation));
+        let mut reasons = Vec::from_iter(own.map(|link| {
+            format!(
+                "the broker at {} cannot reach the one at {}",
+                link.from_address, link.to_address
+            )
+        }));
+        if !reasons.is_empty() {
+            reasons.push("check the network and QUEEN_ADVERTISE_ADDR".to_owned());
+        }
+        if self.join_state() == JoinState::Excluded {
+            reasons
+                .push("this broker is excluded until its links have worked for a while".to_owned());
+        }
+        (!reasons.is_empty()).then(|| reasons.join("; "))
     }
 
     /// The id of a broker, or its number if it has left.
     pub fn broker_id(&self, number: BrokerNumber) -> String {
         let state = self.state();
-        let mut brokers = state.view.iter().flat_map(|view| &view.brokers);
-        let broker = brokers.find(|broker| broker.number == number);
-        broker.map_or_else(|| number.to_string(), |broker| broker.incarnation.clone())
+        state
+            .numbered(number)
+            .map_or_else(|| number.to_string(), |broker| broker.incarnation.clone())
     }
 
     /// The former brokers whose spools have not been replayed, as of the latest heartbeat.
@@ -222,6 +268,11 @@ impl Cluster {
             self.refresh();
             runtime::sleep(Duration::from_millis(2)).await;
         }
+    }
+
+    /// Shards take this lock a few times per second, so it must be held only briefly.
+    pub(super) fn exclusion(&self) -> MutexGuard<'_, Exclusion> {
+        self.exclusion.lock().expect("not poisoned")
     }
 
     pub(super) fn state(&self) -> Guard<Arc<State>> {

@@ -4,14 +4,17 @@
 //! - [`mesh`] runs several cores with random frame delivery and audits the history that clients
 //!   observed (5,000 seeds).
 //! - [`messaging`] runs calls on several brokers, with moves and failing links (400 seeds).
+//! - [`exclusion`] runs the rule that routes around broken links, on three to five brokers (300 seeds).
 //! - [`catalog`] interleaves persisted declarations with other commands.
 //!
 //! Without `QUEEN_TEST_FULL`, a tenth of the seeds run.
 //! `QUEEN_SIM_SEEDS=100000` sets the number of single-shard seeds, and `QUEEN_SIM_SEED=7` replays
 //! one with tracing. `QUEEN_SIM_MESH_SEEDS` and `QUEEN_SIM_MESH_SEED` do the same for the mesh,
 //! and `QUEEN_SIM_MESSAGING_SEEDS` and `QUEEN_SIM_MESSAGING_SEED` for calls.
+//! `QUEEN_SIM_EXCLUSION_SEEDS` sets the number of random cases for exclusion.
 
 mod catalog;
+mod exclusion;
 mod mesh;
 mod messaging;
 mod random;

@@ -9,7 +9,7 @@ WITH heartbeat AS (
   RETURNING set_config('synchronous_commit', CASE WHEN $4 THEN 'on' ELSE 'off' END, true)
 )
 SELECT c.view_version, c.secret, b.incarnation, b.address, b.heartbeats, b.can_lead, b.error,
-       c.joins, b.number, b.version, b.is_stopping, l.log_groups,
+       c.joins, b.number, b.version, b.is_stopping, b.is_excluded, l.log_groups,
        CASE WHEN b.incarnation <> $1 THEN
          b.server_started_at <> pg_postmaster_start_time()
          OR NOT EXISTS (SELECT FROM pg_stat_get_activity(b.backend_pid))

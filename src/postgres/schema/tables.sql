@@ -157,8 +157,7 @@ CREATE TABLE queen.broker (
   error text,
   backend_pid integer NOT NULL DEFAULT pg_backend_pid(),
   server_started_at timestamptz NOT NULL DEFAULT pg_postmaster_start_time(),
-  adopted_joins bigint,
-  adopted_owners integer
+  is_excluded boolean NOT NULL DEFAULT false
 ) WITH (fillfactor = 50);
 
 COMMENT ON TABLE queen.broker IS 'The members of the cluster. Each updates its own row.';
@@ -169,10 +168,8 @@ COMMENT ON COLUMN queen.broker.heartbeats IS 'A broker is evicted when this stop
 COMMENT ON COLUMN queen.broker.can_lead IS 'False while the broker is stopping or its engine has stalled.';
 COMMENT ON COLUMN queen.broker.error IS 'Why its engine cannot commit.';
 COMMENT ON COLUMN queen.broker.backend_pid IS 'With server_started_at, identifies its heartbeat connection.';
-COMMENT ON COLUMN queen.broker.adopted_joins IS
-  'With adopted_owners, identifies its placement of ephemeral queues: queen.cluster.joins at the time.';
-COMMENT ON COLUMN queen.broker.adopted_owners IS
-  'The number of members that were not stopping. Both are NULL until it has adopted a view.';
+COMMENT ON COLUMN queen.broker.is_excluded IS
+  'Set by any broker when links of this one have failed. It then owns no ephemeral queues.';
 
 -- DURABLE QUEUES.
 --

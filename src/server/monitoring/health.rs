@@ -96,12 +96,17 @@ fn full_state(broker: &BrokerView<'_>) -> State {
                 .iter()
                 .find_map(|leader_client| leader_client.degraded_reason())
                 .or_else(|| broker.owner_client.brokers().into_iter().find_map(|peer| peer.error))
-                .or_else(|| broker.cluster.unreachable_reason())
                 .or_else(|| broker.status.engines.iter().find_map(|engine| engine.spool_damage()))
         });
     state.reason = state
         .reason
         .or_else(|| broker.status.engines.iter().find_map(|engine| engine.clock.disagreement()));
+    if let Some(links) = broker.cluster.links_reason() {
+        state.reason = Some(match state.reason {
+            Some(other) => format!("{other}; {links}"),
+            None => links,
+        });
+    }
     state
 }
 

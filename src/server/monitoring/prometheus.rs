@@ -53,6 +53,13 @@ fn render(broker: &BrokerState, naming: QueueLabels) -> LocalResponse {
     durable(&mut out, &broker.status);
     out.gauge("queen_departed_spooled", "Messages in the spools of former members")
         .value(broker.cluster.departed().iter().map(|former| former.buffered).sum::<u64>());
+    let family =
+        out.gauge("queen_peer_unreachable", "1 for each broker that this one cannot reach");
+    let links = broker.cluster.broken_links();
+    for link in links.iter().filter(|link| link.from_id == broker.cluster.incarnation) {
+        let peer = if naming == QueueLabels::Hidden { &link.to_id } else { &link.to_address };
+        family.series(&[("peer", peer)], 1_u64);
+    }
     pauses(&mut out, &broker.paused());
     let family = out.gauge("queen_thread_stalled", "1 while a background thread does not run");
     for (thread, is_stalled) in health::threads(broker) {

@@ -11,7 +11,7 @@ use queen_cluster::JoinState;
 
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct Probe {
-    /// `alive`, `starting`, `ready`, `evicted`, `lapsed` or `stopping`.
+    /// `alive`, `starting`, `unconfirmed`, `ready`, `excluded`, `evicted`, `lapsed` or `stopping`.
     status: &'static str,
 }
 
@@ -23,18 +23,19 @@ pub(crate) fn live(_: &BrokerView<'_>) -> JsonResponse {
 /// `GET /readyz`. 503 until the catalog (stored declarations and settings) has been loaded once,
 /// which halts a rollout with wrong database settings. A later outage affects all brokers, which
 /// must stay in the load balancer's rotation to buffer pushes on disk. A broker that alone has lost
-/// the database is evicted, and its peers then no longer wait for its broadcast workers.
+/// the database is evicted, and its peers then no longer wait for its broadcast workers. A new
+/// broker waits until a peer has connected to it, which halts a rollout with a wrong address.
 pub(crate) fn ready(broker: &BrokerView<'_>) -> JsonResponse {
-    let (http_status, status) = if broker.is_stopping {
-        (503, "stopping")
-    } else if broker.cluster.join_state() == JoinState::Evicted {
-        (503, "evicted")
-    } else if broker.cluster.join_state() == JoinState::Lapsed {
-        (503, "lapsed")
-    } else if broker.status.catalog.is_loaded() || broker.status.get().database == Database::Off {
-        (200, "ready")
-    } else {
-        (503, "starting")
+    let has_catalog =
+        broker.status.catalog.is_loaded() || broker.status.get().database == Database::Off;
+    let (http_status, status) = match broker.cluster.join_state() {
+        _ if broker.is_stopping => (503, "stopping"),
+        JoinState::Evicted => (503, "evicted"),
+        JoinState::Lapsed => (503, "lapsed"),
+        JoinState::Excluded => (503, "excluded"),
+        JoinState::Unconfirmed => (503, "unconfirmed"),
+        _ if !has_catalog => (503, "starting"),
+        JoinState::Pending | JoinState::Joined | JoinState::Isolated => (200, "ready"),
     };
     JsonResponse::new(http_status, &Probe { status })
 }
@@ -43,5 +44,5 @@ pub(crate) const LIVE: Doc =
     Doc::new(Tag::System, "Check liveness").returns::<Probe>().bounds(FIXED_REPORT);
 pub(crate) const READY: Doc = Doc::new(Tag::System, "Check readiness")
     .returns::<Probe>()
-    .or_status(503, "The broker is starting, stopping, or no longer a member of its cluster")
+    .or_status(503, "The broker is starting, stopping, or cut off from its cluster")
     .bounds(FIXED_REPORT);

@@ -24,7 +24,7 @@ fn view_keeps_its_fields_and_ignores_later_ones() {
         json!({"owners": [1], "local": 1, "last_joined": 2, "incarnations": [[1, 3]], "later": 0});
     let backlog = json!({"identity": 4, "end_position": 5, "messages": 6, "later": 0});
     let status = json!({
-        "view": {"version": 7, "members": [broker], "leaders": {"0": broker}, "placement": placement, "later": 0},
+        "view": {"version": 7, "members": [broker], "leaders": {"0": broker}, "placement": placement, "excluded": [1], "later": 0},
         "spool_reports": [{"member": broker, "backlog": backlog, "later": 0}],
         "later": 0,
     });

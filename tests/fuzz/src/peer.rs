@@ -14,7 +14,7 @@ const RESPONSE_BODIES: [&str; 2] = [
     r#"{"acks":[{}],"pushes":[],"pop":{}}"#,
     r#"{"rows":[["a",{}],["b",{}]],"bytes":1,"complete_through":"b"}"#,
 ];
-const VIEW: &str = r#"{"spool_reports":[],"view":{"version":1,"members":[],
+const VIEW: &str = r#"{"spool_reports":[],"view":{"version":1,"members":[],"excluded":[],
     "placement":{"owners":[1],"last_joined":1},
     "leaders":{"0":{"incarnation":"i","address":"a:1","version":"1","number":1}}}}"#;
 

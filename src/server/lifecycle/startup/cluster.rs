@@ -62,12 +62,11 @@ pub(super) fn join(
         uses_tls: config.server.tls.is_some(),
         engine_health,
         on_role_change,
-        on_placement,
     };
     let cpus = config.server.engine_cpus.clone();
-    let heartbeat =
-        HeartbeatThread::start(heartbeat, move || pinning::pin_or_warn(&cpus, "heartbeat"))
-            .map_err(os_error("starting the heartbeat thread"))?;
+    let pin = move |name| pinning::pin_or_warn(&cpus, name);
+    let heartbeat = HeartbeatThread::start(heartbeat, on_placement, pin)
+        .map_err(os_error("starting the heartbeat thread"))?;
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let awaits_term = || {
         shared.status.engines.iter().enumerate().any(|(log_group, status)| {

@@ -370,6 +370,12 @@ pub(super) fn broker_items(
         let remedy = "Start a broker with that spool directory.";
         add_spool(format!("departed broker {}", departed.id), departed.buffered, remedy);
     }
+    for link in broker.cluster.broken_links() {
+        let cause = format!("Broker {} cannot reach broker {}.", link.from_id, link.to_id);
+        let remedy =
+            "Check the network and QUEEN_ADVERTISE_ADDR; GET /api/v1/cluster has the addresses.";
+        items.push(Item::new(Kind::UnreachableBroker, Severity::Critical, cause, remedy));
+    }
     items
 }
 

@@ -238,12 +238,15 @@ impl SessionDriver {
         }
         self.check_token();
         let handler @ RequestHandler { event_loop, cluster, .. } = self.handler();
-        let is_evicted = cluster.join_state() == JoinState::Evicted;
+        let is_cut_off = matches!(
+            cluster.join_state(),
+            JoinState::Evicted | JoinState::Excluded | JoinState::Isolated
+        );
         // Unlike `input`, this leaves an idle core asleep.
         self.session.borrow_mut().tick(
             event_loop.core_mut().messaging(),
             runtime::now(),
-            is_evicted,
+            is_cut_off,
         );
         if event_loop.core().messaging_ref().has_work() {
             handler.with_core(|_, _| ());

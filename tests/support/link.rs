@@ -2,9 +2,11 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
-use std::sync::{Arc, Condvar, Mutex, Weak};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, Weak};
 use std::thread;
 use std::time::Duration;
+
+use queen_types::BrokerNumber;
 
 /// A slow link forwards one piece per interval, so that it is never silent for long.
 const PIECE_INTERVAL: Duration = Duration::from_millis(50);
@@ -23,6 +25,7 @@ struct State {
     /// Like the next field: towards the target and from it.
     is_direction_blocked: [bool; 2],
     bytes_per_s: [Option<usize>; 2],
+    silenced_dialers: Vec<BrokerNumber>,
     is_saturated: bool,
     response_bytes: usize,
     sockets: Vec<Weak<TcpStream>>,
@@ -68,6 +71,16 @@ impl Link {
         self.unblocked.notify_all();
     }
 
+    /// Delays all data on the present and future connections of one broker, which must not use TLS.
+    pub fn silence_dialer(&self, dialer: BrokerNumber) {
+        self.state.lock().unwrap().silenced_dialers.push(dialer);
+    }
+
+    pub fn restore_dialers(&self) {
+        self.state.lock().unwrap().silenced_dialers.clear();
+        self.unblocked.notify_all();
+    }
+
     /// The total that the target has sent.
     pub fn response_bytes(&self) -> usize {
         self.state.lock().unwrap().response_bytes
@@ -97,19 +110,26 @@ impl Link {
         }
         let server = Arc::new(TcpStream::connect((Ipv4Addr::LOCALHOST, state.target_port))?);
         let client = Arc::new(client);
+        let dialer = Arc::new(OnceLock::new());
         state.sockets.retain(|socket| socket.strong_count() > 0);
         for (source, target, is_response) in
             [(client.clone(), server.clone(), false), (server, client, true)]
         {
             target.set_nodelay(true)?;
             state.sockets.push(Arc::downgrade(&source));
-            let link = Arc::clone(self);
-            thread::spawn(move || link.forward(&source, &target, is_response));
+            let (link, dialer) = (Arc::clone(self), Arc::clone(&dialer));
+            thread::spawn(move || link.forward(&source, &target, is_response, &dialer));
         }
         Ok(())
     }
 
-    fn forward(&self, mut source: &TcpStream, mut target: &TcpStream, is_response: bool) {
+    fn forward(
+        &self,
+        mut source: &TcpStream,
+        mut target: &TcpStream,
+        is_response: bool,
+        dialer: &OnceLock<Option<BrokerNumber>>,
+    ) {
         let mut buffer = [0; 65_536];
         loop {
             let rate = self.state.lock().unwrap().bytes_per_s[usize::from(is_response)];
@@ -121,8 +141,11 @@ impl Link {
             let count = source.read(&mut buffer[..piece_bytes]).unwrap_or(0);
             self.state.lock().unwrap().is_saturated |= rate.is_some() && count == piece_bytes;
             self.state.lock().unwrap().response_bytes += if is_response { count } else { 0 };
+            let dialer = dialer.get_or_init(|| parse_dialer(&buffer[..count]));
             drop(self.unblocked.wait_while(self.state.lock().unwrap(), |state| {
-                state.is_blocked || state.is_direction_blocked[usize::from(is_response)]
+                state.is_blocked
+                    || state.is_direction_blocked[usize::from(is_response)]
+                    || dialer.is_some_and(|dialer| state.silenced_dialers.contains(&dialer))
             }));
             if count == 0 || target.write_all(&buffer[..count]).is_err() {
                 let _ = target.shutdown(Shutdown::Write);
@@ -130,4 +153,10 @@ impl Link {
             }
         }
     }
+}
+
+/// Reads the number of the dialing broker from the first bytes of a peer handshake.
+fn parse_dialer(request: &[u8]) -> Option<BrokerNumber> {
+    let mut lines = str::from_utf8(request).ok()?.lines();
+    lines.find_map(|line| line.strip_prefix("x-queen-member: "))?.parse().ok()
 }

@@ -5,6 +5,7 @@ mod departed;
 mod disconnects;
 mod election;
 mod ephemeral;
+mod exclusion;
 mod forwarding;
 mod log_groups;
 mod peers;

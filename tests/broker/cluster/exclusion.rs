@@ -1,0 +1,244 @@
+//! Routing around a broker whose links have failed.
+
+use std::sync::Arc;
+
+use queen_types::BrokerNumber;
+
+use super::*;
+use crate::support::broker::free_port;
+use crate::support::eventually;
+use crate::support::link::Link;
+use crate::support::queue::{name_with_owners, numbers};
+use crate::support::session::calls::Frame;
+
+/// The proxies at the brokers' advertised addresses. Brokers are identified by their first numbers.
+struct Network(Vec<Arc<Link>>);
+
+impl Network {
+    fn start<const COUNT: usize>() -> (Cluster<COUNT>, Network) {
+        let links = Vec::from_iter((0..COUNT).map(|_| Link::start()));
+        let cluster = Cluster::start_on(Database::create(), |index, builder| {
+            builder.start_behind(&links[index])
+        });
+        (cluster.connected(), Network(links))
+    }
+
+    fn link_to(&self, broker: BrokerNumber) -> &Link {
+        &self.0[broker as usize - 1]
+    }
+
+    fn address(&self, broker: BrokerNumber) -> String {
+        format!("127.0.0.1:{}", self.link_to(broker).port)
+    }
+
+    /// Stops all data between two brokers, without closing a connection.
+    fn separate(&self, first: BrokerNumber, second: BrokerNumber) {
+        self.link_to(first).silence_dialer(second);
+        self.link_to(second).silence_dialer(first);
+    }
+
+    /// Closes the connections to `broker`, and rejects new ones.
+    fn make_undialable(&self, broker: BrokerNumber) {
+        self.link_to(broker).set_blocked(true);
+        self.link_to(broker).cut();
+    }
+
+    #[track_caller]
+    fn wait_for_reason(&self, observer: &Broker, from: BrokerNumber, to: BrokerNumber) {
+        let (from, to) = (self.address(from), self.address(to));
+        let reason = format!("the broker at {from} cannot reach the one at {to}");
+        eventually(&reason, || health(observer)["reason"].to_string().contains(&reason));
+    }
+}
+
+fn readiness(broker: &Broker) -> Value {
+    let response = broker.plain_client().get("/readyz");
+    let status = response.json()["status"].take();
+    assert_eq!(response.status, if status == "ready" { 200 } else { 503 });
+    status
+}
+
+#[track_caller]
+fn wait_for_readiness(broker: &Broker, status: &str) {
+    eventually(&format!("the broker is {status}"), || readiness(broker) == status);
+}
+
+/// The addresses of the members that `observer` lists as excluded.
+fn excluded(observer: &Broker) -> Vec<Value> {
+    let members = observer.cluster_brokers().into_iter();
+    members.filter(|it| it["excluded"] == true).map(|mut it| it["address"].take()).collect()
+}
+
+#[track_caller]
+fn wait_for_exclusion(observers: [&Broker; 2], address: &str) {
+    for observer in observers {
+        eventually("a broker is excluded", || !excluded(observer).is_empty());
+        assert_eq!(excluded(observer), [address]);
+        assert_eq!(readiness(observer), "ready");
+    }
+}
+
+/// The labels of `queen_peer_unreachable`.
+fn unreachable_peers(broker: &Broker) -> Vec<String> {
+    let peer = |line: &str| {
+        let rest = line.strip_prefix("queen_peer_unreachable{peer=\"")?;
+        rest.strip_suffix("\"} 1").map(str::to_owned)
+    };
+    broker.metrics().lines().filter_map(peer).collect()
+}
+
+/// Waits until a message passes through the ephemeral queue `name` from one broker to the other.
+#[track_caller]
+fn wait_until_served(name: &str, producer: &Broker, consumer: &Broker) {
+    let (input, output) = (producer.queue_named(name), consumer.queue_named(name));
+    eventually("the queue is served", || {
+        input.try_push(None, &numbers(0..1)).status < 300
+            && output.get(&output.pop_target("autoAck=true")).json()["messages"][0].is_object()
+    });
+}
+
+#[test]
+fn isolated_leader_is_replaced_and_joins_again() {
+    let (Cluster { brokers: [isolated, second, third], .. }, network) = &Network::start();
+    let [queue, service, topic] = [(); 3].map(|()| name_with_owners(1, 2, 3));
+    assert_eq!(push(second, "before"), "queued");
+    let (mut stranded, mut client) = (isolated.session(), third.session());
+    client.serve(&service, json!({}));
+    let subscriber = client.subscribe(&topic, json!({"credit": 9}));
+
+    network.separate(1, 2);
+    network.separate(1, 3);
+    wait_for_exclusion([second, third], &network.address(1));
+    client.expect_gap(subscriber);
+    let mut caller = second.session();
+    let call = caller.call(Frame::call(&service, "moved"));
+    client.echo();
+    assert_eq!(caller.reply(call), "moved");
+    stranded.next("reconnect");
+    wait_until_served(&queue, second, third);
+
+    // It can learn of its exclusion only from PostgreSQL.
+    wait_for_readiness(isolated, "excluded");
+    wait_for_health(isolated, "role", "follower");
+    push(second, "during");
+    eventually("the push is stored", || health(second)["buffered"].is_null());
+    assert_eq!(push(isolated, "spooled"), "buffered");
+
+    network.0.iter().for_each(|link| link.restore_dialers());
+    wait_for_readiness(isolated, "ready");
+    for broker in [isolated, second, third] {
+        broker.wait_for_brokers(3);
+        eventually("no broker is excluded", || excluded(broker).is_empty());
+        wait_for_health(broker, "status", "healthy");
+        assert!(unreachable_peers(broker).is_empty());
+    }
+    wait_until_drained(isolated);
+    assert_eq!(consume(third), ["before", "during", "spooled"]);
+    let forwarded = isolated.sample("queen_ephemeral_forwarded_total");
+    wait_until_served(&name_with_owners(4, 2, 4), second, isolated);
+    assert_eq!(isolated.sample("queen_ephemeral_forwarded_total"), forwarded, "it is an owner");
+}
+
+#[test]
+fn broken_pair_is_reported_and_its_excluded_broker_can_serve_alone() {
+    let (Cluster { brokers: [first, second, third], .. }, network) = &Network::start();
+    let unmoved = first.queue_named(&name_with_owners(2, 1, 3));
+    unmoved.push(&numbers(0..1));
+    assert_eq!(push(first, "before"), "queued");
+
+    network.separate(2, 3);
+    wait_for_exclusion([first, second], &network.address(3));
+    wait_for_readiness(third, "excluded");
+    wait_until_served(&name_with_owners(3, 1, 3), second, first);
+    assert_eq!(unmoved.pop_one("").payload, 0);
+    drop(unmoved);
+
+    network.wait_for_reason(second, 2, 3);
+    network.wait_for_reason(third, 3, 2);
+    assert_eq!(health(second)["status"], "degraded");
+    assert_eq!(unreachable_peers(second), [network.address(3)]);
+    assert!(unreachable_peers(first).is_empty());
+    let members = first.cluster_brokers();
+    let [from, to] = [1, 2].map(|index| members[index]["id"].as_str().unwrap());
+    let cause = format!("Broker {from} cannot reach broker {to}.");
+    eventually(&cause, || {
+        first.plain_client().get("/api/v1/activity/attention").text().contains(&cause)
+    });
+
+    first.kill();
+    second.kill();
+    wait_for_readiness(third, "ready");
+    third.wait_for_brokers(1);
+    wait_for_health(third, "status", "healthy");
+    assert_eq!(health(third)["role"], "leader");
+    assert_eq!(consume(third), ["before"]);
+    wait_until_served(&name_with_owners(1, 2, 3), third, third);
+}
+
+#[test]
+fn undialable_broker_is_excluded_and_a_wrong_address_halts_a_rollout() {
+    let (Cluster { brokers: [first, second, third], database }, network) = &Network::start();
+    network.make_undialable(2);
+    wait_for_exclusion([first, third], &network.address(2));
+    wait_for_readiness(second, "excluded");
+    network.wait_for_reason(second, 1, 2);
+    wait_until_served(&name_with_owners(2, 1, 3), first, third);
+
+    second.terminate();
+    first.wait_for_brokers(2);
+    third.wait_for_brokers(2);
+    let wrong_address = format!("127.0.0.1:{}", free_port());
+    let builder = BrokerBuilder::any().on_database(database);
+    let replacement = builder.set("QUEEN_ADVERTISE_ADDR", &wrong_address).start();
+    eventually("the replacement is excluded", || {
+        let status = readiness(&replacement);
+        assert_ne!(status, "ready");
+        status == "excluded"
+    });
+    wait_for_exclusion([first, third], &wrong_address);
+    wait_until_served(&name_with_owners(4, 1, 4), first, third);
+}
+
+#[test]
+fn queues_of_a_lost_broker_move_during_a_database_outage() {
+    for stop in [Broker::kill, Broker::terminate] {
+        let Cluster { brokers: [first, second, third], database } =
+            &Cluster::start_on(Server::start().database(), |_, builder| builder.start());
+        database.server().stop();
+        stop(third);
+        wait_until_served(&name_with_owners(3, 1, 3), first, second);
+        assert_eq!([first, second].map(readiness), ["ready", "ready"]);
+    }
+}
+
+#[test]
+fn two_brokers_avoid_a_stalled_link_but_exclude_nobody() {
+    let (Cluster { brokers: [owner, other], .. }, network) = &Network::start();
+    let service = name_with_owners(1, 2, 2);
+    let (mut near, mut far) = (owner.session(), other.session());
+    far.serve(&service, json!({"slots": 9}));
+    near.serve(&service, json!({"slots": 9}));
+
+    network.separate(1, 2);
+    network.wait_for_reason(owner, 1, 2);
+    let calls = near.call_all((0..4).map(|number| Frame::call(&service, number)));
+    for call in calls {
+        near.echo();
+        near.reply(call);
+    }
+    network.wait_for_reason(other, 2, 1);
+    for broker in [owner, other] {
+        assert_eq!(readiness(broker), "ready");
+        assert!(excluded(broker).is_empty());
+    }
+}
+
+#[test]
+fn closed_link_is_a_gap_before_it_reopens() {
+    let (Cluster { brokers: [_, other], .. }, network) = &Network::start();
+    let mut session = other.session();
+    let subscriber = session.subscribe(&name_with_owners(1, 2, 2), json!({"credit": 9}));
+    session.assert_idle();
+    network.make_undialable(1);
+    session.expect_gap(subscriber);
+}

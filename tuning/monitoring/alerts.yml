@@ -52,6 +52,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use PostgreSQL; /health gives the reason."
 
+      - alert: QueenPeerUnreachable
+        expr: queen_peer_unreachable == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach the broker {{ $labels.peer }}."
+          description: "Check the network between them, and the peer's QUEEN_ADVERTISE_ADDR."
+
       - alert: QueenThreadStalled
         expr: queen_thread_stalled == 1
         for: 15s

@@ -7,6 +7,7 @@ tests:
     input_series:
       - {series: 'up{job="queen"}', values: 0x30}
       - {series: 'queen_degraded', values: 1x30}
+      - {series: 'queen_peer_unreachable', values: 1x30}
       - {series: 'queen_thread_stalled', values: 1x30}
       - {series: 'queen_leader', values: 0x30}
       - {series: 'queen_leader_changes_total', values: 0+1x30}
@@ -40,7 +41,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: "{}", value: 29}]
+        exp_samples: [{labels: "{}", value: 30}]
 
   - name: an idle broker raises no alert
     interval: 1m
@@ -90,6 +91,20 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: 'ALERTS{alertname="QueenPaused",alertstate="firing",severity="warning",switch="pushes"}', value: 1}
+
+  - name: a broken link names both brokers, and a peer that is soon evicted raises no alert
+    interval: 5s
+    input_series:
+      - {series: 'queen_peer_unreachable{instance="a",peer="b"}', values: 1x12}
+      - {series: 'queen_peer_unreachable{instance="a",peer="c"}', values: _x10 1x2 stale}
+    alert_rule_test:
+      - alertname: QueenPeerUnreachable
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {instance: a, peer: b, severity: critical}
+            exp_annotations:
+              summary: a cannot reach the broker b.
+              description: Check the network between them, and the peer's QUEEN_ADVERTISE_ADDR.
 
   - name: problems of services and topics fire at the next scrape and resolve, and application errors do not
     interval: 5s

@@ -51,7 +51,10 @@ function Members() {
     Broker: (member) => (member.self ? `${member.id} (this broker)` : member.id),
     Address: "address",
     Version: "version",
-    Status: (member) => member.error ?? (member.reachable ? "reachable" : "connecting"),
+    Status: (member) => {
+      const link = member.error ?? (member.reachable ? "reachable" : "connecting");
+      return member.excluded ? `excluded; ${link}` : link;
+    },
     "Leads log groups": (member) => member.leads.join(", "),
   };
   return (

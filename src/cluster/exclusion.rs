@@ -188,7 +188,9 @@ impl Exclusion {
         let linked = Vec::from_iter(self.members.keys().copied().filter(is_linked));
         self.is_confirmed |= !linked.is_empty();
 
-        let suspect = self.choose_suspect().filter(|_| self.members.contains_key(&local));
+        // The decision of a broker that the others do not hear would not spread.
+        let may_decide = self.members.contains_key(&local) && !self.is_absent(local);
+        let suspect = self.choose_suspect().filter(|_| may_decide);
         extend_or_reset(&mut self.suspected_ms, suspect == self.suspect);
         self.suspect = suspect;
         if let Some(suspect) = suspect.filter(|_| self.suspected_ms >= SUSPICION_MS) {
@@ -273,28 +275,29 @@ impl Exclusion {
         }
     }
 
-    /// Of the owners with the most broken pairs, chooses the one that has more of them with the
-    /// other members too, and then the newest.
+    /// Of the owners with the most broken pairs, chooses one that shows no sign of life, or else the
+    /// newest.
     fn choose_suspect(&self) -> Option<BrokerNumber> {
         if self.cluster_size() < 3 || 2 * self.count(Member::is_heard) <= self.cluster_size() {
             return None;
         }
-        let broken_pairs = |owner, among: fn(&Member) -> bool| {
+        let broken_pairs = |owner| {
             let is_broken = |&other: &BrokerNumber| {
                 self.hears([owner, other]) == Some(false)
                     || self.hears([other, owner]) == Some(false)
             };
-            self.select(among).filter(is_broken).count()
+            self.select(Member::is_owner).filter(is_broken).count()
         };
-        let owners = self.select(Member::is_owner);
-        let ranks = owners.map(|it| {
-            (
-                broken_pairs(it, Member::is_owner),
-                broken_pairs(it, |other| other.is_heard() && !other.is_owner()),
-                it,
-            )
-        });
+        let ranks =
+            self.select(Member::is_owner).map(|it| (broken_pairs(it), self.is_absent(it), it));
         ranks.max().filter(|&(pairs, ..)| pairs > 0).map(|(.., owner)| owner)
+    }
+
+    /// Whether the peers know of no recent sign of life of a member, which may be this broker.
+    fn is_absent(&self, broker: BrokerNumber) -> bool {
+        let peers = self.members.values().filter(|member| member.is_heard());
+        let absence_ms = peers.filter_map(|peer| peer.report.absence_ms.get(&broker)).min();
+        absence_ms.is_some_and(|&absence_ms| absence_ms > 2 * STALL_MS)
     }
 
     /// The time since the first member has heard the second, if this broker knows it.

@@ -242,11 +242,13 @@ fn frozen_owner_blocks_nothing_and_forgets_its_messages() {
     let (pair, local, remote) = start();
     remote.push_to("p", &numbers(0..1));
     let mut at_owner = pair.follower.plain_client();
+    let [mut producer, mut consumer] = [(); 2].map(|()| pair.leader.plain_client());
+    // Both must be sent before the link counts as stalled.
     suspend(pair.follower.pid());
-    let mut producer = pair.leader.plain_client();
     send_push(&mut producer, &push_body(&remote, 1));
+    consumer.send("GET", &remote.pop_target("partition=none&wait=true&timeout=100"), None);
     local.push(&numbers(2..3));
-    assert_eq!(remote.pop("partition=none&wait=true&timeout=100"), []);
+    assert_eq!(consumer.read().expect(200)["messages"], json!([]));
     assert_eq!(pair.leader.cluster_brokers().len(), 2, "the long poll ended before the eviction");
     let response = producer.read();
     response.assert_error(503, "ephemeral_forward_failed");
@@ -281,38 +283,29 @@ fn only_the_owner_expires_a_queue() {
     assert_eq!(remote.row().unwrap()["tier"], "declared");
 }
 
+/// Two brokers exclude nobody, so the owner stays unreachable.
 #[test]
-fn unreachable_member_shows_in_health() {
-    let (pair, ..) = start();
-    let _third = pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1").start();
+fn unreachable_owner_shows_in_health_and_delays_only_its_own_requests() {
+    let database = crate::support::Database::create();
+    let plan = BrokerBuilder::any().on_database(&database);
+    let first = start_as(&plan, "leader");
+    let _second = plan.set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1").start();
     eventually_within(WAIT_TIMEOUT, "health has advice", || {
-        health(&pair.leader).to_string().contains("QUEEN_ADVERTISE_ADDR")
+        health(&first).to_string().contains("QUEEN_ADVERTISE_ADDR")
     });
-    let queue = pair.leader.queue_named(&name_with_owners(3, 1, 3));
-    let response = queue.try_push(None, &numbers(0..1));
-    response.assert_error(503, "ephemeral_forward_failed");
-    assert_eq!(response.json()["reason"], "not_executed");
-}
-
-#[test]
-fn unreachable_owner_delays_only_its_own_requests() {
-    let (pair, ..) = start();
-    let _third = pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1").start();
-    for broker in [&pair.leader, &pair.follower] {
-        eventually_within(WAIT_TIMEOUT, "the third has joined", || {
-            broker.cluster_brokers().len() == 3
-        });
-    }
-    let [local, remote, unreachable] = [(1, 2), (2, 1), (3, 1)]
-        .map(|(owner, fallback)| pair.leader.queue_named(&name_with_owners(owner, fallback, 3)));
-    let parked = [&local, &remote].map(|queue| queue.park(pair.leader.client(), ""));
-    let mut client = pair.leader.plain_client();
-    for queue in [&unreachable, &local, &remote] {
+    let [local, unreachable] = [(1, 2), (2, 1)]
+        .map(|(owner, fallback)| first.queue_named(&name_with_owners(owner, fallback, 2)));
+    let mut parked = local.park(first.client(), "");
+    let mut client = first.plain_client();
+    for queue in [&unreachable, &local] {
         send_push(&mut client, &push_body(queue, 1));
     }
-    assert_eq!(parked.map(|mut pop| pop.message().payload), [1, 1]);
+    assert_eq!(parked.message().payload, 1);
     assert!(client.is_reusable(), "the first push is still waiting");
-    assert_eq!([(); 3].map(|()| client.read().status), [503, 201, 201]);
+    let response = client.read();
+    response.assert_error(503, "ephemeral_forward_failed");
+    assert_eq!(response.json()["reason"], "not_executed");
+    assert_eq!(client.read().status, 201);
 }
 
 #[test]

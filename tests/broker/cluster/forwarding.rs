@@ -179,7 +179,7 @@ fn leader_is_degraded_while_no_peer_can_reach_it() {
     link.cut();
     wait_for_health(&leader, "status", "degraded");
     let reason = health(&leader)["reason"].to_string();
-    assert!(reason.contains(&format!("can connect to this one at {address}")), "{reason}");
+    assert!(reason.contains(&format!("cannot reach the one at {address}")), "{reason}");
 
     link.set_blocked(false);
     wait_for_health(&leader, "status", "healthy");

@@ -70,6 +70,7 @@ fn failed_link_is_a_gap() {
     link.set_responses_blocked(true);
     publish(queue, &["lost"]);
     link.cut();
+    session.expect_gap(subscriber);
     link.set_responses_blocked(false);
     session.expect_gap(subscriber);
     publish(queue, &["resumed"]);

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the checks that only a release needs: the packages, Schemathesis, hostile clients, every comparison
-# with NATS and Redis at a tiny size, upgrades, and the tests on glommio.
+# with NATS and Redis at a tiny size, network faults, upgrades, and the tests on glommio.
 #
 #   bash tests/release.sh [OLD_BROKER OLD_SOURCES]
 #
@@ -27,6 +27,11 @@ required_step "release build" cargo build --release --locked --bin queen
 step "hostile clients" tests/clients/.venv/bin/python -B tests/hostile/check.py "$target_dir/release/queen" --seconds 5
 step "comparison with NATS and Redis" bash bench/compare/run.sh --tiny --broker "$debug_broker" \
   --data-dir "$(fast_temp_dir)" --out "$target_dir/bench-smoke"
+if as_root unshare --net --pid --fork --mount-proc true; then
+  step "faults of one broker" bash bench/faults/run.sh --broker "$target_dir/release/queen" --jobs 3
+else
+  skip "the faults of one broker" "they need root and network namespaces"
+fi
 step "rolling upgrade to a simulated next release" bash tests/soak/next_release.sh
 if [ -n "$old_broker" ]; then
   step "data of the previous release" tests/upgrade.py "$old_broker" "$target_dir/release/queen"

@@ -6,15 +6,11 @@
 //! normally learns of its removal within [`REPEAT_MS`], and at the latest when it joins again, so a
 //! gap follows at both times.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use queen_types::{MonoTime, Placement, PlacementKey};
+use queen_types::{BrokerNumber, MonoTime, Placement, PlacementKey};
 
 const REPEAT_MS: u64 = 5_000;
-
-/// Owners that have crashed never return, so only this many are remembered.
-const LOST_OWNERS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct MoveGaps {
@@ -25,8 +21,6 @@ pub(crate) struct MoveGaps {
     awaits_lost_owner: bool,
     /// When a gap is due even without the census.
     repeat_at: Option<MonoTime>,
-    /// Their incarnations, newest first.
-    lost_owners: VecDeque<u64>,
 }
 
 impl MoveGaps {
@@ -68,25 +62,22 @@ impl MoveGaps {
         }
         self.awaits_census = true;
         self.repeat_at = Some(now.after_ms(REPEAT_MS));
-        for incarnation in previous.lost_owners(next) {
-            self.lost_owners.push_front(incarnation);
-            self.awaits_lost_owner = true;
-        }
-        let has_returned = |lost: &u64| next.incarnations.iter().any(|(_, it)| it == lost);
-        if self.lost_owners.iter().any(has_returned) {
-            self.settled = None;
-        }
-        self.lost_owners.retain(|lost| !has_returned(lost));
-        self.lost_owners.truncate(LOST_OWNERS_MAX);
+        self.awaits_lost_owner |= previous.loses_owner(next);
+    }
+
+    /// Records that a broker has got `number` after an eviction or exclusion. Until then, it may have
+    /// served any topic.
+    pub(crate) fn on_rejoined(&mut self, number: BrokerNumber) {
+        self.settled.take_if(|settled| settled.last_joined < number);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use queen_types::{BrokerNumber, TenantId};
+    use queen_types::TenantId;
 
-    /// Which of broker 1's topics get a gap. The last digit of a broker's number is its incarnation.
+    /// Which of broker 1's topics get a gap.
     fn poll(
         gaps: &mut MoveGaps,
         ms: u64,
@@ -96,8 +87,8 @@ mod tests {
         let placement = Arc::new(Placement {
             owners: owners.to_vec(),
             local: Some(1),
-            last_joined: 12,
-            incarnations: owners.iter().map(|&owner| (owner, owner as u64 % 10)).collect(),
+            last_joined: *owners.last().unwrap(),
+            incarnations: owners.iter().map(|&owner| (owner, owner as u64)).collect(),
         });
         let Some(needs_gap) = gaps.poll(MonoTime::ZERO.after_ms(ms), &placement, is_adopted) else {
             return "none";
@@ -136,7 +127,10 @@ mod tests {
         assert_eq!(poll(gaps, 0, &[1, 3], true), "moved");
         assert_eq!(poll(gaps, 1, &[1, 3], true), "none");
         assert_eq!(poll(gaps, REPEAT_MS, &[1, 3], true), "moved");
-        assert_eq!(poll(gaps, 60_000, &[1, 3, 12], true), "all");
+        gaps.on_rejoined(4);
+        assert_eq!(poll(gaps, 60_000, &[1, 3, 4], true), "all");
+        gaps.on_rejoined(4);
+        assert_eq!(poll(gaps, 90_000, &[1, 3, 4, 5], true), "none");
         assert_eq!(gaps.due_at(), MonoTime::NEVER);
     }
 }

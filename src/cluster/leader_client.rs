@@ -14,7 +14,7 @@
 //!
 //! Long polls are exempt from rules 2 and 3, since later requests overtake them anyway.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::RangeInclusive;
@@ -35,6 +35,9 @@ use queen_types::{LogGroup, MonoTime, RequestId, Role, TenantId, TenantLedger};
 
 /// How long a request waits for a usable leader. Covers the election after a shutdown or a crash.
 const REROUTE_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// How long a request waits for a link that has stalled. Covers the exclusion of the leader.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a push waits for the spool to drain. If every push were appended to it at once,
 /// the spool of a busy follower would never become empty.
@@ -108,6 +111,7 @@ struct Pending {
     sent_on: Option<Rc<Outbound>>,
     /// A later request of the same connection may have been executed.
     overtaken: bool,
+    has_met_stall: Cell<bool>,
 }
 
 /// What to do with a queued request.
@@ -352,9 +356,12 @@ impl LeaderClient {
                 SpoolState::Draining | SpoolState::Paused => return Action::ExecuteLocally,
             }
         }
+        let is_stalled = self.link().is_some_and(|link| link.is_stalled(now));
+        pending.has_met_stall.update(|has_met_stall| has_met_stall || is_stalled);
+        let timeout = if pending.has_met_stall.get() { STALL_TIMEOUT } else { REROUTE_TIMEOUT };
         // Without the database there is no election to wait for.
-        let may_retry = waited < REROUTE_TIMEOUT && state.heartbeat_error.is_none();
-        match self.link().filter(|link| !link.is_stalled(now)) {
+        let may_retry = waited < timeout && state.heartbeat_error.is_none();
+        match self.link().filter(|_| !is_stalled) {
             Some(link) if pending.first_rejected_at.is_none() => Action::Send(link),
             Some(link) if may_retry && pending.resend_at <= now => Action::Send(link),
             _ if may_retry => Action::Wait,
@@ -388,6 +395,7 @@ impl Requests {
             resend_at: MonoTime::ZERO,
             sent_on: None,
             overtaken: false,
+            has_met_stall: Cell::new(false),
         };
         self.pending.insert(request_id, pending);
     }

@@ -67,7 +67,7 @@ pub struct Exclusion {
     members: BTreeMap<BrokerNumber, Member>,
     suspect: Option<BrokerNumber>,
     suspected_ms: u64,
-    /// Another member has heard this process, or it was the first member.
+    /// Another member has connected to this process, or it was the first member.
     is_confirmed: bool,
     /// For how long this broker and every owner have heard each other since its exclusion.
     healed_ms: u64,
@@ -161,6 +161,11 @@ impl Exclusion {
         self.members.entry(broker).and_modify(|member| member.report = report);
     }
 
+    /// Records that a peer has opened a link, which proves this broker's address and protocol.
+    pub fn on_link_accepted(&mut self) {
+        self.is_confirmed = true;
+    }
+
     pub fn on_stopping(&mut self, broker: BrokerNumber) {
         self.members.entry(broker).and_modify(|member| member.is_stopping = true);
     }
@@ -182,11 +187,6 @@ impl Exclusion {
             member.silence_ms += Self::TICK_MS;
             member.absence_ms += Self::TICK_MS;
         }
-        // A report counts only while its sender is heard, so this covers both directions.
-        let is_linked =
-            |&peer: &BrokerNumber| peer != local && self.hears([peer, local]) == Some(true);
-        let linked = Vec::from_iter(self.members.keys().copied().filter(is_linked));
-        self.is_confirmed |= !linked.is_empty();
 
         // The decision of a broker that the others do not hear would not spread.
         let may_decide = self.members.contains_key(&local) && !self.is_absent(local);
@@ -197,7 +197,9 @@ impl Exclusion {
             self.members.entry(suspect).and_modify(|member| member.is_excluded = true);
         }
 
-        let is_healed = self.select(Member::is_owner).all(|owner| linked.contains(&owner));
+        // A report counts only while its sender is heard, so this covers both directions.
+        let is_healed =
+            self.select(Member::is_owner).all(|owner| self.hears([owner, local]) == Some(true));
         let is_excluded = self.is_excluded();
         extend_or_reset(&mut self.healed_ms, is_excluded && is_healed);
         extend_or_reset(&mut self.stable_ms, !is_excluded);

@@ -22,7 +22,7 @@ use super::link_monitor::LinkMonitor;
 use super::spool_reports::SpoolReporter;
 use super::store::{ClusterStore, Commit, Report, Snapshot};
 use super::view::{BrokerInfo, SpoolReport, State, View};
-use super::{Cluster, blocking, handshake};
+use super::{Cluster, JoinState, blocking, handshake};
 use queen_postgres::{ActiveEndpoint, ConnectOptions, DbError, ServerRules};
 use queen_types::{LogGroup, Placement, Role, SpoolBacklog};
 
@@ -150,7 +150,7 @@ struct Heartbeat {
     detector: FailureDetector,
     monitor: Arc<LinkMonitor>,
     monitor_thread: JoinHandle<()>,
-    /// See [`Snapshot::should_yield`].
+    /// This broker is excluded, and a live one that is not can take the lead.
     is_yielding: bool,
     spool_reporter: SpoolReporter,
     state: State,
@@ -271,8 +271,8 @@ impl Heartbeat {
                 Instant::now(),
             );
             failed.extend(crashed_brokers(&snapshot));
-            self.is_yielding = snapshot.should_yield();
             let links = self.config.cluster.assessment.load_full();
+            self.is_yielding = links.join_state == JoinState::Excluded && snapshot.has_candidate;
             let is_current = self.state.view.as_deref() == Some(&snapshot.view);
             let unstored = links.excluded.iter().find(|it| !snapshot.view.excluded.contains(it));
             if !failed.is_empty() {

@@ -246,6 +246,7 @@ impl Inbound {
             peer.link.send(frame);
         }
 
+        self.cluster.exclusion().on_link_accepted();
         peer.link.reports_on.get_or_init(|| Arc::clone(&self.cluster));
         let id = host::open_link(&peer.link, None, &*self.host);
         let on_frame = |frame| match frame {

@@ -26,7 +26,8 @@ impl LinkMonitor {
             let has_peers =
                 self.cluster.state().view.iter().flat_map(|view| &view.brokers).any(is_peer);
             if has_peers {
-                thread::park_timeout(Duration::from_millis(Exclusion::TICK_MS));
+                #[expect(clippy::disallowed_methods, reason = "an unpark must not shorten a tick")]
+                thread::sleep(Duration::from_millis(Exclusion::TICK_MS));
             } else {
                 thread::park();
             }

@@ -48,22 +48,14 @@ pub(super) struct Snapshot {
     pub(super) view: View,
     /// The heartbeat counter of each other broker.
     pub(super) counters: Vec<(String, i64)>,
-    /// Whether another broker can lead and is not excluded. It is evicted if its heartbeats stop.
-    has_candidate: bool,
+    /// Whether another broker can lead and commit, and is not excluded.
+    pub(super) has_candidate: bool,
     /// The latest report of each log group's leader.
     pub(super) leaders: BTreeMap<LogGroup, Report>,
     /// The brokers whose last heartbeat came from a connection that no longer exists.
     pub(super) disconnected: Vec<BrokerInfo>,
     /// Whether a former broker has left a spool report.
     pub(super) has_departed: bool,
-}
-
-impl Snapshot {
-    /// Whether this broker must leave the lead to another, which more brokers can reach.
-    pub(super) fn should_yield(&self) -> bool {
-        let local = self.view.placement.local;
-        self.has_candidate && local.is_some_and(|local| self.view.excluded.contains(&local))
-    }
 }
 
 pub(super) struct ClusterStore {
@@ -172,7 +164,9 @@ impl ClusterStore {
                 let heartbeats = row.try_get("heartbeats")?;
                 self.cluster.exclusion().on_heartbeat(broker.number, heartbeats);
                 snapshot.counters.push((broker.incarnation.clone(), heartbeats));
-                snapshot.has_candidate |= !is_excluded && row.try_get("can_lead")?;
+                let error: Option<&str> = row.try_get("error")?;
+                snapshot.has_candidate |=
+                    !is_excluded && error.is_none() && row.try_get("can_lead")?;
             }
             for log_group in row.try_get::<_, Vec<i32>>("log_groups")? {
                 let status = Report {

@@ -143,7 +143,7 @@ impl State {
     }
 }
 
-/// This broker's knowledge of the cluster. Reading it takes no lock.
+/// This broker's knowledge of the cluster. Routing a request by it takes no lock.
 pub struct Cluster {
     /// Identifies this run of the broker in the database.
     pub incarnation: String,

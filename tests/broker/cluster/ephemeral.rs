@@ -286,7 +286,7 @@ fn only_the_owner_expires_a_queue() {
 /// Two brokers exclude nobody, so the owner stays unreachable.
 #[test]
 fn unreachable_owner_shows_in_health_and_delays_only_its_own_requests() {
-    let database = crate::support::Database::create();
+    let database = Database::create();
     let plan = BrokerBuilder::any().on_database(&database);
     let first = start_as(&plan, "leader");
     let _second = plan.set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1").start();

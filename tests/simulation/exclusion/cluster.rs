@@ -127,6 +127,7 @@ impl Cluster {
         let report = self.brokers[sender].rule.report();
         for receiver in self.running().into_iter().filter(|&it| it != sender) {
             if let Some(number) = self.link(receiver, sender) {
+                self.brokers[sender].rule.on_link_accepted();
                 self.brokers[receiver].rule.on_heard(number);
                 self.brokers[receiver].rule.on_report(number, report.clone());
             }

@@ -17,6 +17,8 @@ use queen_types::{Placement, Role};
 
 /// After this long the broker starts serving without a role.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// With peers, it waits only this long for its term. They exclude a broker that accepts no links.
+const CLUSTER_TERM_TIMEOUT: Duration = Duration::from_millis(500);
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long a change of the cluster's brokers or leaders waits for the catalog to poll the
 /// database.
@@ -67,15 +69,18 @@ pub(super) fn join(
     let pin = move |name| pinning::pin_or_warn(&cpus, name);
     let heartbeat = HeartbeatThread::start(heartbeat, on_placement, pin)
         .map_err(os_error("starting the heartbeat thread"))?;
-    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let started = Instant::now();
     let awaits_term = || {
+        if shared.messaging.registry().has_peers() && started.elapsed() > CLUSTER_TERM_TIMEOUT {
+            return false;
+        }
         shared.status.engines.iter().enumerate().any(|(log_group, status)| {
             shared.cluster.role(log_group) == Role::Leader
                 && status.term().is_none()
                 && status.connection.get().error.is_none()
         })
     };
-    while (heartbeat.is_joining() || awaits_term()) && Instant::now() < deadline {
+    while (heartbeat.is_joining() || awaits_term()) && started.elapsed() < JOIN_TIMEOUT {
         #[expect(clippy::disallowed_methods, reason = "polls for the first election")]
         thread::sleep(JOIN_POLL_INTERVAL);
     }

@@ -44,8 +44,9 @@ impl LinkMonitor {
             return;
         }
         for &broker in next.excluded.iter().filter(|it| !previous.excluded.contains(it)) {
+            let address = self.cluster.state().numbered(broker).map(|it| it.address.clone());
             let broker = self.cluster.broker_id(broker);
-            tracing::warn!(broker, "excluding a broker whose links have failed");
+            tracing::warn!(broker, address, "excluding a broker whose links have failed");
         }
         if next.placement != previous.placement || is_new_view {
             on_placement(next.placement.clone());

@@ -132,7 +132,7 @@ impl State {
         self.view.as_ref()?.brokers.iter().find(|broker| broker.incarnation == incarnation)
     }
 
-    fn numbered(&self, number: BrokerNumber) -> Option<&BrokerInfo> {
+    pub(super) fn numbered(&self, number: BrokerNumber) -> Option<&BrokerInfo> {
         self.view.as_ref()?.brokers.iter().find(|broker| broker.number == number)
     }
 
@@ -203,6 +203,11 @@ impl Cluster {
     pub fn overall_role(&self) -> Role {
         let state = self.state();
         if state.roles.contains(&Role::Leader) { Role::Leader } else { state.role(0) }
+    }
+
+    /// The ids of the excluded brokers.
+    pub fn excluded(&self) -> Vec<String> {
+        self.assessment.load().excluded.iter().map(|&number| self.broker_id(number)).collect()
     }
 
     /// The broken links of this broker, and of those that it hears.

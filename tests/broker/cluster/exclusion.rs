@@ -162,7 +162,8 @@ fn broken_pair_is_reported_and_its_excluded_broker_can_serve_alone() {
     let [from, to] = [1, 2].map(|index| members[index]["id"].as_str().unwrap());
     let cause = format!("Broker {from} cannot reach broker {to}.");
     eventually(&cause, || {
-        first.plain_client().get("/api/v1/activity/attention").text().contains(&cause)
+        let list = first.plain_client().get("/api/v1/activity/attention");
+        list.text().contains(&cause) && list.text().contains(&format!("Broker {to} is excluded"))
     });
 
     first.kill();

@@ -370,6 +370,11 @@ pub(super) fn broker_items(
         let remedy = "Start a broker with that spool directory.";
         add_spool(format!("departed broker {}", departed.id), departed.buffered, remedy);
     }
+    for id in broker.cluster.excluded() {
+        let cause = format!("Broker {id} is excluded, and others have taken over its queues.");
+        let remedy = "It joins again once its links have worked for a while.";
+        items.push(Item::new(Kind::UnreachableBroker, Severity::Warning, cause, remedy));
+    }
     for link in broker.cluster.broken_links() {
         let cause = format!("Broker {} cannot reach broker {}.", link.from_id, link.to_id);
         let remedy =

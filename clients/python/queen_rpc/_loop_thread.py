@@ -15,6 +15,8 @@ from ._protocol import QueenError, log
 
 FORKED = QueenError("closed", "this belongs to the parent process; open it again after a fork")
 STALLED = "the client's thread did not respond in time; a handler may be blocking it"
+# A signal that the system delivers to another thread does not interrupt the wait of the main thread.
+SIGNAL_CHECK_INTERVAL_S = 0.2
 END = object()
 # The time that the loop has to report a timeout itself, because its error says more.
 REPORT_DELAY_S = 0.1
@@ -49,8 +51,12 @@ class LoopThread:
 
     def wait(self, future, timeout):
         """Returns whether the future is done. Raises "closed" if the loop has cancelled it."""
+        if timeout is None:
+            while not self.wait(future, SIGNAL_CHECK_INTERVAL_S):
+                pass
+            return True
         try:
-            future.exception(None if timeout is None else min(max(timeout, 0) + REPORT_DELAY_S, threading.TIMEOUT_MAX))
+            future.exception(min(max(timeout, 0) + REPORT_DELAY_S, threading.TIMEOUT_MAX))
         except concurrent.futures.TimeoutError:
             return False
         except concurrent.futures.CancelledError:

@@ -93,6 +93,21 @@ def test_run_drains_at_a_signal_and_ends_only_at_a_second_interrupt(client, quee
             worker.kill()
 
 
+def test_run_ends_at_a_signal_that_another_thread_receives(queen_url):
+    program = """
+import signal, threading, time, queen_rpc
+
+def send():
+    while signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        time.sleep(0.5)
+    signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+
+threading.Thread(target=send).start()
+queen_rpc.SyncClient().run()
+"""
+    subprocess.run([sys.executable, "-c", program], env=environment(queen_url), check=True, timeout=LONG)
+
+
 def environment(url):
     return os.environ | {"QUEEN_URL": url}
 

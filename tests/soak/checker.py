@@ -13,13 +13,15 @@ import orjson
 
 CALL_KINDS = ["call", "large", "stream", "cancel"]
 QUEUE_KINDS = ["inbox", "rooms", "presence", "caches", "visitors", "unread"]
-OTHER_KINDS = ["ran", "broken", "hung", "publish", "message", "gap", "pushed", "popped", "acked", "retry"]
+JOB_KINDS = ["pushed", "leased", "worked", "popped", "acked", "retry"]
+OTHER_KINDS = ["ran", "broken", "hung", "publish", "message", "gap"]
 NOT_RUN = {"no_responders", "service_overloaded", "unavailable"}
 MAY_HAVE_RUN = {"worker_lost", "timeout", "outcome_unknown"}
 AFTER_MOVE = ("no reply", "not delivered", "disconnected", "503")
+BEHIND_CUT = ("503 owner_moved", "503 ephemeral_forward_failed")
 # The clients' timeout is 10 s. The rest is for scheduling on a saturated machine.
 DURATION_MAX_MS = 12_000
-# A kill explains the errors of operations that start up to this much later.
+# A fault explains the errors of operations that start up to this much later.
 RECOVERY_S = 8
 # The time in which a message or its gap must arrive.
 DELIVERY_S = 25
@@ -59,8 +61,10 @@ class Checker:
         self.violation = violation
         self.now = time.monotonic()
         self.totals = collections.Counter()  # By kind and language.
-        self.errors = collections.Counter()  # By kind, code and the kill that explains them.
-        self.killed_at = {"broker": float("-inf"), "client": float("-inf")}
+        self.errors = collections.Counter()  # By kind, code and the fault that explains them.
+        # The time of a link fault is that of its exclusion, and infinite until then.
+        self.fault_at = dict.fromkeys(["broker kill", "link fault", "client kill"], float("-inf"))
+        self.cut_broker = None  # The index of the excluded broker, until its links are healed.
         self.moved_at = float("-inf")  # When a broker has last joined or left. Infinite meanwhile.
         self.broken_windows = collections.defaultdict(list)  # Client -> whether each call failed.
         self.progress = {}  # Running client -> lane -> time of its last success.
@@ -68,11 +72,12 @@ class Checker:
         self.published = {}  # Series -> its topic, last accepted N, and the time of that.
         self.gaps = collections.Counter()  # By client and topic.
         self.received = collections.defaultdict(dict)  # Series -> client -> last N, earlier gaps.
-        self.pushed, self.popped = {}, {}  # Series -> highest N.
+        self.owed_gaps = {}  # Client and topic -> the message after a loss, and its time.
+        self.pushed, self.popped, self.worked = {}, {}, {}  # Series -> highest N.
         self.acked = {}  # Series -> highest N, and the time of its ack.
         self.handlers = {kind: functools.partial(self.on_call, kind) for kind in CALL_KINDS}
         self.handlers |= {kind: functools.partial(self.on_queue, kind) for kind in QUEUE_KINDS}
-        for kind in OTHER_KINDS:
+        for kind in JOB_KINDS + OTHER_KINDS:
             self.handlers[kind] = getattr(self, f"on_{kind}")
 
     def read(self):
@@ -89,6 +94,7 @@ class Checker:
                 self.handlers[kind](client, *parameters)
         self.check_progress()
         self.check_last_messages()
+        self.check_owed_gaps()
 
     def succeed(self, client, kind, lane, count=1):
         self.totals[kind, language(client)] += count
@@ -105,17 +111,24 @@ class Checker:
     def has_progressed_since(self, at):
         return all(last > at for lanes in self.progress.values() for last in lanes.values())
 
+    def faults_since(self, started_at):
+        return [fault for fault, at in self.fault_at.items() if started_at < at + RECOVERY_S]
+
+    def on_exclusion(self, broker, line):
+        self.totals["exclusions logged", broker] += 1
+        if not {"broker kill", "link fault"}.intersection(self.faults_since(self.now)):
+            self.violation(f"{broker} logged an exclusion without a fault: {line}")
+
     def on_call(self, kind, client, lane, id, outcome, duration_ms):
         if duration_ms > DURATION_MAX_MS:
             self.violation(f"{kind} {id} ended with {outcome} after {duration_ms} ms")
         if outcome == "ok":
             return self.succeed(client, kind, lane)
-        started_at = self.now - duration_ms / 1000
-        kills = [victim for victim, at in self.killed_at.items() if started_at < at + RECOVERY_S]
-        cause = f"{kills[0]} kill" if kills else "no kill"
+        faults = self.faults_since(self.now - duration_ms / 1000)
+        cause = faults[0] if faults else "no fault"
         self.errors[kind, outcome, cause] += 1
-        # Only a kill may lose a call, and that of a worker is reported at once.
-        is_explained = "broker" in kills or (kills and outcome == "worker_lost")
+        # Only a fault may lose a call, and the kill of a worker is reported at once.
+        is_explained = faults and (cause != "client kill" or outcome == "worker_lost")
         if outcome not in NOT_RUN | MAY_HAVE_RUN:
             self.violation(f"{kind} {id} ended with {outcome}")
         elif kind != "publish" and not is_explained:
@@ -153,9 +166,21 @@ class Checker:
         """A handler that only a cancellation ends. The next `cancel` call needs its slot."""
         self.succeed(client, "hung", 0)
 
+    def is_behind_cut(self, kind, lane, outcome):
+        """A lane of patterns.py stays on one broker, so it cannot use the queues behind a broken link."""
+        if self.cut_broker is None:
+            return False
+        # A responder on that broker can take the request of any lane.
+        if kind == "inbox" and outcome == "no reply":
+            return True
+        return outcome.startswith(BEHIND_CUT) and (lane == "responder" or lane % 3 == self.cut_broker)
+
     def on_queue(self, kind, client, lane, id, outcome, duration_ms):
         if outcome == "ok":
             return self.succeed(client, kind, lane)
+        if self.is_behind_cut(kind, lane, outcome):
+            self.errors[kind, outcome, "excluded broker"] += 1
+            return
         # A queue that moves loses its messages.
         has_moved = self.now - duration_ms / 1000 < self.moved_at + RECOVERY_S
         cause = "broker change" if has_moved else "no broker change"
@@ -172,6 +197,7 @@ class Checker:
     def on_gap(self, client, topic):
         self.totals["gap", language(client)] += 1
         self.gaps[client, topic] += 1
+        self.owed_gaps.pop((client, topic), None)
 
     def on_message(self, client, topic, id):
         self.succeed(client, "message", topic)
@@ -181,8 +207,19 @@ class Checker:
         if n <= last:
             self.violation(f"{client} received {id} after {last}")
         elif n > last + 1 and gaps == earlier_gaps:
-            self.violation(f"{client} received {id} after {last}, without a gap")
+            # The gap for the last publishes that an excluded broker has accepted comes later.
+            if "link fault" in self.faults_since(self.now):
+                self.owed_gaps.setdefault((client, topic), (id, self.now))
+            else:
+                self.violation(f"{client} received {id} after {last}, without a gap")
         self.received[series][client] = n, gaps
+
+    def check_owed_gaps(self):
+        for (client, topic), (id, at) in list(self.owed_gaps.items()):
+            if self.now - at > DELIVERY_S:
+                del self.owed_gaps[client, topic]
+                if client in self.progress:
+                    self.violation(f"{client} received no gap for the loss before {id}")
 
     def check_last_messages(self):
         """Finds the losses at the end of a series, which no later message reveals."""
@@ -202,7 +239,7 @@ class Checker:
         series, n = split(ids[-1])
         self.pushed[series] = n
 
-    def on_popped(self, client, tenant, ids, is_intact, started_at):
+    def on_leased(self, client, tenant, ids, is_intact, started_at):
         self.succeed(client, "popped", tenant, len(ids))
         if not is_intact:
             self.violation(f"{client} popped a corrupt job with {ids[0]}")
@@ -219,6 +256,22 @@ class Checker:
             in_batch[series] = n
             self.popped[series] = max(n, highest)
 
+    def on_worked(self, client, id, is_intact):
+        self.totals["worked", language(client)] += 1
+        series, n = split(id)
+        highest = self.worked.get(series, -1)
+        if not is_intact:
+            self.violation(f"{client} ran {id} with a corrupt payload")
+        if n > highest + 1:
+            self.violation(f"{client} ran {id} out of order, after {highest}")
+        self.worked[series] = max(n, highest)
+
+    def on_popped(self, client, tenant, ids, is_intact, started_at):
+        """The client of release 0.4.0 has no handler, and consumes all jobs that it pops."""
+        self.on_leased(client, tenant, ids, is_intact, started_at)
+        for id in ids:
+            self.on_worked(client, id, is_intact)
+
     def on_acked(self, client, ids, at):
         self.totals["acked", language(client)] += len(ids)
         for series, n in map(split, ids):
@@ -231,4 +284,4 @@ class Checker:
             self.violation(f"{client} received {status} {code}")
 
     def unconsumed_jobs(self):
-        return sum(max(0, n - self.popped.get(series, -1)) for series, n in self.pushed.items())
+        return sum(max(0, n - self.worked.get(series, -1)) for series, n in self.pushed.items())

@@ -1,25 +1,31 @@
-"""Pushes and consumes durable jobs over HTTP, with a producer and a consumer for each tenant.
+"""Pushes and runs durable jobs with the Python library, with a producer and a worker for each tenant.
 
-usage: jobs.py NAME URL...; closing its standard input stops it. The name `drain` only consumes.
+usage: jobs.py NAME URL...; closing its standard input stops it. The name `drain` only runs jobs.
 """
 
-import http.client
+import asyncio
 import json
 import os
 import random
 import sys
-import threading
 import time
+
+from queen_rpc import Client, QueenError
+from queen_rpc._http import Http
 
 # Enough for each log group to have some.
 TENANTS = [f"00000000-0000-0000-0000-{number:012}" for number in range(1, 7)]
 BATCH = 10
-ACK_FIELDS = ["transactionId", "partitionId", "leaseId"]
-OPTIONS = dict(leaseTime=5, dedupWindowSeconds=120, retentionEnabled=True, retentionSeconds=60)
-POP = "pop/queue/jobs?consumerGroup=soak&subscriptionMode=all&partitions=4&wait=true&timeout=1000"
+PARTITIONS = 4
+LEASE_S = 5
+OPTIONS = dict(leaseTime=LEASE_S, dedupWindowSeconds=120, retentionEnabled=True, retentionSeconds=60)
+# A worker commits each job separately, so producers must wait for it, or retention would delete jobs.
+BACKLOG_MAX = 100
+# The producer of another release may keep the backlog high.
+BACKLOG_WAIT_S = 5
 
 name, *urls = sys.argv[1:]
-stopping = threading.Event()
+stopping = asyncio.Event()
 
 
 def record(*event):
@@ -27,67 +33,72 @@ def record(*event):
     os.write(1, f"\n{json.dumps([name, [event]])}\n".encode())
 
 
-class Connection:
-    def __init__(self, tenant):
-        self.headers = {"x-queen-tenant": TENANTS[tenant]}
-        self.http = None
-
-    def send(self, path, body=None):
-        """Repeats a request on random brokers until it succeeds."""
-        method, data = ("POST", json.dumps(body).encode()) if body else ("GET", None)
-        while True:
-            if not self.http:
-                address = random.choice(urls).removeprefix("http://")
-                self.http = http.client.HTTPConnection(address, timeout=15)
-            try:
-                self.http.request(method, f"/api/v1/{path}", data, self.headers)
-                response = self.http.getresponse()
-                content = json.loads(response.read() or "null")
-                if response.status < 300:
-                    return content
-                record("retry", response.status, content.get("code"))
-            except (OSError, http.client.HTTPException) as error:
-                record("retry", None, type(error).__name__)
-            self.http.close()
-            self.http = None
-            time.sleep(0.1)
+async def recorded_attempt(http, request, *arguments, attempt=Http.attempt):
+    """Records the pops, acks and retried errors, which the library does not show to an application."""
+    start = time.monotonic()
+    try:
+        response = await attempt(http, request, *arguments)
+    except QueenError as error:
+        record("retry", error.status, error.code)
+        raise
+    if request.target.startswith("/api/v1/pop/") and response and (messages := response["messages"]):
+        ids = [message["transactionId"] for message in messages]
+        is_intact = [message["data"] for message in messages] == [{"id": id} for id in ids]
+        record("leased", TENANTS.index(http.settings.tenant), ids, is_intact, start)
+    elif request.target == "/api/v1/transaction" and response["success"]:
+        [ack] = json.loads(request.body)["operations"]
+        record("acked", [ack["transactionId"]], time.monotonic())
+    return response
 
 
-def produce(tenant):
-    connection = Connection(tenant)
-    connection.send("configure", {"queue": "jobs", "options": OPTIONS})
+async def retry(method, *arguments, **options):
+    while True:
+        try:
+            return await method(*arguments, **options)
+        except QueenError:
+            await asyncio.sleep(0.1)
+
+
+async def wait_for_workers(client):
+    deadline = time.monotonic() + BACKLOG_WAIT_S
+    while time.monotonic() < deadline:
+        depth = await retry(client.http, "GET", "/api/v1/resources/queues/jobs/depth?group=soak")
+        if depth["pending"] <= BACKLOG_MAX:
+            return
+        await asyncio.sleep(0.1)
+
+
+async def produce(client, tenant):
     series, n = 0, 0
-    while name != "drain" and not stopping.is_set():
+    while not stopping.is_set():
         ids = [f"{name}/{tenant}.{series}/{n + index}" for index in range(BATCH)]
-        target = {"queue": "jobs", "partition": f"p{(os.getpid() + series) % 4}"}
-        items = [{**target, "transactionId": id, "payload": {"id": id}} for id in ids]
-        statuses = [result["status"] for result in connection.send("push", {"items": items})]
+        partition = f"p{(os.getpid() + series) % PARTITIONS}"
+        messages = [{"partition": partition, "key": id, "payload": {"id": id}} for id in ids]
+        statuses = [result["status"] for result in await retry(client.push_many, "jobs", messages)]
         record("pushed", tenant, ids, statuses)
         n += BATCH
         # A push to another broker may overtake a spooled one.
         if set(statuses) != {"queued"}:
             series, n = series + 1, 0
+        await wait_for_workers(client)
 
 
-def consume(tenant):
-    connection = Connection(tenant)
-    while not stopping.is_set():
-        start = time.monotonic()
-        batch = connection.send(POP)
-        if not batch or not batch["messages"]:
-            continue
-        messages = batch["messages"]
-        ids = [message["transactionId"] for message in messages]
-        is_intact = [message["data"] for message in messages] == [{"id": id} for id in ids]
-        record("popped", tenant, ids, is_intact, start)
-        acks = [{key: message[key] for key in ACK_FIELDS} for message in messages]
-        results = connection.send("ack/batch", {"consumerGroup": "soak", "acknowledgments": acks})
-        acked = [id for id, result in zip(ids, results) if result["success"]]
-        record("acked", acked, time.monotonic())
+async def run_job(job):
+    record("worked", job.key, job.payload == {"id": job.key})
 
 
-for tenant in range(len(TENANTS)):
-    for lane in [produce, consume]:
-        threading.Thread(target=lane, args=[tenant]).start()
-sys.stdin.read()
-stopping.set()
+async def run_tenant(tenant):
+    client = Client(random.sample(urls, len(urls)), tenant=TENANTS[tenant])
+    await retry(client.configure, "jobs", OPTIONS)
+    await retry(client.work, "jobs", run_job, group="soak", concurrency=PARTITIONS, lease=LEASE_S)
+    await (stopping.wait() if name == "drain" else produce(client, tenant))
+    await client.close()
+
+
+async def main():
+    Http.attempt = recorded_attempt
+    asyncio.get_running_loop().add_reader(0, stopping.set)
+    await asyncio.gather(*map(run_tenant, range(len(TENANTS))))
+
+
+asyncio.run(main())

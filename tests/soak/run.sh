@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# Runs three brokers under full load from all libraries, with restarts and kills, and checks what
-# the clients saw. After a failure, it keeps the logs and the history.
+# Runs three brokers under full load from all libraries, with restarts, kills and cut links, and
+# checks what the clients saw. After a failure, it keeps the logs and the history. Cutting links
+# needs root or unprivileged user namespaces.
 #
 #   bash tests/soak/run.sh [OPTION VALUE]...
 #
 #   --broker       broker executable (default: build it in release mode)
 #   --minutes      duration of the load (default: 30)
+#   --clients      the number of clients of each kind (default: 2)
 #   --port         the first of the brokers' three ports (default: 31000)
 #   --old-broker   instead of the faults, makes a rolling upgrade from this executable, and goes back
 #   --old-sources  the source tree with the libraries of that release (default: this one)
@@ -14,7 +16,7 @@
 set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/../../tuning/prerequisites.sh"
 
-broker="" minutes=30 port=31000 old_broker="" old_sources=. rust_client="" logs=""
+broker="" minutes=30 clients=2 port=31000 old_broker="" old_sources=. rust_client="" logs=""
 while [ $# -gt 0 ]; do
   case $1=${2:-} in
     --broker=?*) broker=$(realpath "$2") ;;
@@ -23,6 +25,7 @@ while [ $# -gt 0 ]; do
     --rust-client=?*) rust_client=$(realpath "$2") ;;
     --logs=?*) logs=$(realpath "$2") ;;
     --minutes=[0-9]*) minutes=$2 ;;
+    --clients=[1-9]*) clients=$2 ;;
     --port=[1-9]*) port=$2 ;;
     *) say "invalid argument: ${*:1:2}; see the top of tests/soak/run.sh for usage" && exit 2 ;;
   esac
@@ -48,11 +51,15 @@ build_clients() (
 )
 
 build_clients . "$target_dir/soak"
-upgrade=()
+upgrade=() private_network=()
 if [ -n "$old_broker" ]; then
   build_clients "$old_sources" "$old_sources/target/soak"
   upgrade=(--old-broker "$old_broker" --old-sources "$old_sources"
     --old-rust-client "${rust_client:-$old_sources/target/soak/debug/soak-client}")
+else
+  require_programs ip:iproute2 unshare:util-linux
+  private_network=(unshare --net --mount)
+  if [ "$(id -u)" -ne 0 ]; then private_network+=(--map-root-user); fi
 fi
 python=${QUEEN_TEST_PYTHON:-$target_dir/soak/venv/bin/python}
 if [ -z "${QUEEN_TEST_PYTHON:-}" ]; then
@@ -86,7 +93,7 @@ trap clean_up EXIT
 pg_ctl initdb -o '--username queen --auth trust --encoding UTF8 --no-locale --no-sync'
 pg_ctl start -o "-h '' -p 5432 -k '$dir/postgresql'" >"$dir/postgresql.log" 2>&1
 say "running in $dir"
-env -u DATABASE_URL -u QUEEN_ADVERTISE_ADDR no_proxy=127.0.0.1 \
+"${private_network[@]}" env -u DATABASE_URL -u QUEEN_ADVERTISE_ADDR no_proxy='*' \
   PG_HOST="$dir/postgresql" PG_PORT=5432 PG_USER=queen PG_DATABASE=postgres \
-  "$python" -B tests/soak/soak.py --dir "$dir" --broker "$broker" --port "$port" --minutes "$minutes" \
+  "$python" -B tests/soak/soak.py --dir "$dir" --broker "$broker" --port "$port" --minutes "$minutes" --clients "$clients" \
   --rust-client "${rust_client:-$target_dir/soak/debug/soak-client}" --node "${QUEEN_TEST_NODE:-node}" "${upgrade[@]}"

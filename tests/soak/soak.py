@@ -16,10 +16,17 @@ import urllib.request
 from pathlib import Path
 
 from checker import QUEUE_KINDS, Checker
+from network import Loopback, RoutedNetwork
 
 ROOT = Path(__file__).resolve().parents[2]
 CLIENT_FAULT_INTERVAL_S = 8
 BROKER_FAULT_INTERVAL_S = 35
+# An exclusion usually takes 4 s.
+EXCLUSION_TIMEOUT_S = 10
+# From the exclusion to the healing. It exceeds the checker's RECOVERY_S, after which calls must succeed.
+CUT_S = 20
+# A broker that is excluded repeatedly waits up to 120 s.
+REJOIN_TIMEOUT_S = 140
 SAMPLE_INTERVAL_S = 5
 TENANT = "00000000-0000-0000-0000-000000000001"
 EXIT_TIMEOUT_S = 45
@@ -30,7 +37,6 @@ LEVEL_MINUTES_MIN = 30
 RSS_RATIO_MAX = 1.08
 NEW_DESCRIPTORS_MAX = 10
 BROKER_ENV = {
-    "QUEEN_BIND_ADDR": "127.0.0.1",
     "QUEEN_DURABLE": "on",
     "QUEEN_SHARDS": "2",
     "QUEEN_PIN": "off",
@@ -58,15 +64,18 @@ Sample = collections.namedtuple("Sample", "at_s rss_mib descriptors")
 class Soak:
     """The generator methods are concurrent activities. Each yields the seconds until its next step."""
 
-    def __init__(self, options):
-        self.options, self.dir = options, options.dir
-        self.urls = [f"http://127.0.0.1:{options.port + index}" for index in range(3)]
+    other_lanes = OTHER_LANES
+
+    def __init__(self, options, network):
+        self.options, self.dir, self.network = options, options.dir, network
+        self.urls = [f"http://{network.address(index)}:{options.port + index}" for index in range(3)]
         self.executable = options.broker
         self.commands = self.client_commands(ROOT, options.rust_client)
         self.start, self.duration_s = time.monotonic(), 60 * options.minutes
         self.history = open(self.dir / "history", "ab")
         self.checker = Checker(self.dir / "history", self.violation)
         self.children, self.brokers, self.clients = [], {}, {}
+        self.log_offsets = collections.Counter()
         self.numbers = itertools.count()
         self.samples = collections.defaultdict(list)
         self.faults = collections.Counter()
@@ -108,8 +117,8 @@ class Soak:
     def start_broker(self, index):
         name = f"broker-{index}"
         own = {"PORT": str(self.options.port + index), "QUEEN_DATA_DIR": str(self.dir / name)}
-        env = os.environ | BROKER_ENV | own
-        self.brokers[index] = self.spawn(name, [self.executable], env=env)
+        env = os.environ | BROKER_ENV | own | {"QUEEN_BIND_ADDR": self.network.address(index)}
+        self.brokers[index] = self.spawn(name, [*self.network.command_prefix(index), self.executable], env=env)
         deadline = time.monotonic() + 60
         while True:
             try:
@@ -126,7 +135,7 @@ class Soak:
         return name
 
     def start_watched_client(self, language):
-        lanes = OTHER_LANES.get(language, LIBRARY_LANES)
+        lanes = self.other_lanes.get(language, LIBRARY_LANES)
         self.checker.progress[self.start_client(language)] = dict.fromkeys(lanes, time.monotonic())
 
     def wait_for_exit(self, name, process):
@@ -153,7 +162,7 @@ class Soak:
     def kill(self, victim, process):
         process.kill()
         process.wait()
-        self.checker.killed_at[victim] = time.monotonic()
+        self.checker.fault_at[f"{victim} kill"] = time.monotonic()
 
     def fault_delays(self, mean_s):
         while self.elapsed_s() + (delay_s := random.uniform(0.5, 1.5) * mean_s) < self.duration_s:
@@ -174,23 +183,79 @@ class Soak:
                 yield from self.stop_clients([name])
             self.start_watched_client(language)
 
-    def restart_brokers(self):
-        """Spares broker 0."""
-        actions = itertools.cycle(["kill", "stop"])
+    def disturb_brokers(self):
+        """Injects one fault at a time. Broker 0 never restarts and, as the oldest, is never excluded."""
+        actions = itertools.cycle(["cut", "kill", "isolate", "stop"])
         for action, delay_s in zip(actions, self.fault_delays(BROKER_FAULT_INTERVAL_S)):
             yield delay_s
             index = random.choice([1, 2])
+            peers = [peer for peer in range(3) if peer != index]
             self.faults[f"broker {action}", str(index)] += 1
-            self.say(f"{action} broker {index}")
-            self.checker.moved_at = float("inf")
-            if action == "kill":
-                self.kill("broker", self.brokers.pop(index))
+            if action == "cut":
+                yield from self.cut_links(index, [random.choice(peers)])
+            elif action == "isolate":
+                yield from self.cut_links(index, peers)
             else:
-                yield from self.stop_broker(index)
-            yield random.choice([0, 2, 8])
-            self.say(f"start broker {index}")
-            yield from self.start_broker(index)
-            self.checker.moved_at = time.monotonic()
+                yield from self.restart_broker(index, action)
+
+    def restart_broker(self, index, action):
+        self.say(f"{action} broker {index}")
+        self.checker.moved_at = float("inf")
+        if action == "kill":
+            self.kill("broker", self.brokers.pop(index))
+        else:
+            yield from self.stop_broker(index)
+        yield random.choice([0, 2, 8])
+        self.say(f"start broker {index}")
+        yield from self.start_broker(index)
+        self.checker.moved_at = time.monotonic()
+
+    def cut_links(self, index, peers):
+        checker = self.checker
+        self.say(f"cut broker {index} from {peers}")
+        checker.moved_at = checker.fault_at["link fault"] = float("inf")
+        for peer in peers:
+            self.network.cut(index, peer)
+        yield from self.expect("a broker is excluded", self.excluded_brokers, EXCLUSION_TIMEOUT_S)
+        checker.moved_at = checker.fault_at["link fault"] = time.monotonic()
+        checker.cut_broker = min(self.excluded_brokers(), default=None)
+        yield CUT_S
+        allowed = [[index], peers] if peers in ([1], [2]) else [[index]]
+        if (excluded := self.excluded_brokers()) not in allowed:
+            self.violation(f"the excluded brokers are {excluded}")
+        self.say(f"heal the links of broker {checker.cut_broker}")
+        self.network.heal()
+        checker.moved_at, checker.cut_broker = float("inf"), None
+        yield from self.expect("the cluster is complete", self.is_cluster_complete, REJOIN_TIMEOUT_S)
+        checker.moved_at = time.monotonic()
+
+    def expect(self, description, condition, timeout_s):
+        deadline = time.monotonic() + timeout_s
+        while not condition():
+            if time.monotonic() > deadline:
+                return self.violation(f"expected within {timeout_s} s that {description}")
+            yield 0.2
+        self.say(description)
+
+    def members(self, index):
+        return json.loads(self.request(index, "/api/v1/cluster"))["members"]
+
+    def excluded_brokers(self):
+        return [self.urls.index(f"http://{it['address']}") for it in self.members(0) if it["excluded"]]
+
+    def is_cluster_complete(self):
+        views = [self.members(index) for index in range(3)]
+        return all([it["reachable"] and not it["excluded"] for it in view] == 3 * [True] for view in views)
+
+    def read_exclusions(self):
+        for path in self.dir.glob("broker-*.log"):
+            with open(path, "rb") as log:
+                log.seek(self.log_offsets[path])
+                *lines, partial_line = log.read().split(b"\n")
+                self.log_offsets[path] = log.tell() - len(partial_line)
+            for line in lines:
+                if b"excluding a broker" in line:
+                    self.checker.on_exclusion(path.stem, line.decode())
 
     def sample(self):
         while True:
@@ -221,6 +286,7 @@ class Soak:
                 if process.poll() is not None:
                     sys.exit(f"process {name} has exited with status {process.returncode}")
             self.checker.read()
+            self.read_exclusions()
             for activity in [activity for activity, at in due.items() if at <= time.monotonic()]:
                 del due[activity]
                 if (delay_s := next(activity, None)) is not None:
@@ -285,11 +351,11 @@ class Soak:
                 self.violation(f"{log.name}: {found[0]}")
 
     def run(self):
-        self.drive(self.start_all(clients_per_language=2))
+        self.drive(self.start_all(self.options.clients))
         self.start = time.monotonic()
         duration = iter([self.duration_s])
         background = [self.sample(), self.show_progress()]
-        self.drive(duration, self.replace_clients(), self.restart_brokers(), background=background)
+        self.drive(duration, self.replace_clients(), self.disturb_brokers(), background=background)
         self.drive(self.stop_all())
         self.check_levels()
 
@@ -305,6 +371,9 @@ class Soak:
 
 class RollingUpgrade(Soak):
     """Upgrades the brokers and then the libraries, and goes back. Nothing is killed, so no call may fail."""
+
+    # The client of release 0.4.0 has only these patterns.
+    other_lanes = OTHER_LANES | {"patterns": [(kind, 0) for kind in ["broken", "hung", "cancel", "inbox"]]}
 
     def roll_brokers(self, executable):
         self.executable = executable
@@ -355,13 +424,13 @@ class RollingUpgrade(Soak):
 
 def main():
     parser = argparse.ArgumentParser()
-    types = {"dir": Path, "port": int, "minutes": float}
+    types = {"dir": Path, "port": int, "minutes": float, "clients": int}
     for name in [*types, "broker", "rust-client", "node"]:
         parser.add_argument(f"--{name}", type=types.get(name), required=True)
     for name in ["old-broker", "old-sources", "old-rust-client"]:
         parser.add_argument(f"--{name}", type=Path)
     options = parser.parse_args()
-    soak = RollingUpgrade(options) if options.old_broker else Soak(options)
+    soak = RollingUpgrade(options, Loopback()) if options.old_broker else Soak(options, RoutedNetwork())
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     try:
         soak.run()

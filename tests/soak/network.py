@@ -1,0 +1,55 @@
+"""A network on which the links between brokers can be cut.
+
+Each broker has a network namespace. The private namespace in which run.sh starts this process
+routes between them, so a rule here drops packets without telling either broker. The clients still
+reach every broker, and the brokers reach PostgreSQL through its Unix socket.
+"""
+
+import subprocess
+from pathlib import Path
+
+
+def ip(arguments):
+    subprocess.run(["ip", *arguments.split()], check=True)
+
+
+class Loopback:
+    """For a run without link faults, which needs no namespaces."""
+
+    def address(self, index):
+        return "127.0.0.1"
+
+    def command_prefix(self, index):
+        return []
+
+
+class RoutedNetwork:
+    def __init__(self):
+        # Keeps the names of the namespaces private.
+        subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
+        Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+        for index in range(3):
+            host, gateway = f"host{index}", f"10.0.{index}.1"
+            ip(f"netns add {host}")
+            ip(f"link add name {host} up type veth peer name eth0 netns {host}")
+            ip(f"address add {gateway}/24 dev {host}")
+            for device in ["lo", "eth0"]:
+                ip(f"-n {host} link set {device} up")
+            ip(f"-n {host} address add {self.address(index)}/24 dev eth0")
+            ip(f"-n {host} route add default via {gateway}")
+        self.rules = []
+
+    def address(self, index):
+        return f"10.0.{index}.2"
+
+    def command_prefix(self, index):
+        return ["nsenter", f"--net=/run/netns/host{index}"]
+
+    def cut(self, first, second):
+        for source, target in [(first, second), (second, first)]:
+            self.rules.append(f"from {self.address(source)} to {self.address(target)} blackhole")
+            ip(f"rule add {self.rules[-1]}")
+
+    def heal(self):
+        while self.rules:
+            ip(f"rule delete {self.rules.pop()}")

@@ -69,6 +69,7 @@ export class Connection {
     this.brokers = [urls].flat().map(toBroker);
     if (!this.brokers.length) throw new TypeError("expected at least one URL");
     if (shuffleUrls ?? true) shuffle(this.brokers);
+    this.httpBrokers = [...this.brokers]; // The first is in use.
     this.#settings = { tenant: tenant || undefined, name, tls };
     this.#callbacks = callbacks;
     this.onRejected = onRejected;
@@ -223,6 +224,8 @@ export class Connection {
 
   #use(session, { token }) {
     this.session = session;
+    // Only a session learns that its broker is stopping or excluded, so HTTP requests follow it.
+    this.httpBrokers = [...this.brokers.slice(this.#index), ...this.brokers.slice(0, this.#index)];
     this.lastError = null;
     notify(this.#callbacks.onConnected, session.host);
     if (token === this.#settings.token) this.#tokens?.onAccepted();

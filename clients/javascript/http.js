@@ -12,9 +12,10 @@ const ATTEMPT_TIMEOUT_MS = 3000;
 const ATTEMPT_TIMEOUT_MAX_MS = 64_000;
 // With less time than this, another attempt would only turn a known outcome into an unknown one.
 const RETRY_TIME_MIN_MS = 250;
-const OUTAGE_CODES = ["unavailable", "durable_unavailable", "ephemeral_unavailable", "too_many_connections"];
+const UNAVAILABLE_CODES = ["unavailable", "durable_unavailable", "ephemeral_unavailable", "ephemeral_forward_failed"];
+const OUTAGE_CODES = [...UNAVAILABLE_CODES, "outcome_unknown", "too_many_connections"];
 
-export const isOutage = ({ code }) => code === "outcome_unknown" || OUTAGE_CODES.includes(code);
+export const isOutage = ({ code }) => OUTAGE_CODES.includes(code);
 
 /** `fetch` removes dot segments from a path, even if they are percent-encoded. */
 export const isSegment = (name) => typeof name === "string" && !/^\.{0,2}$/.test(name);
@@ -62,7 +63,6 @@ export class Http {
   constructor(connection, tls) {
     this.connection = connection;
     this.tls = tls;
-    this.brokers = [...connection.brokers]; // The first is in use.
   }
 
   /** Sends a `request` with the application's `options`, which may include those in `request.known`. */
@@ -103,7 +103,8 @@ export class Http {
     let attemptMs = canResend ? ATTEMPT_TIMEOUT_MS : Infinity;
     for (const backoff = new Backoff(); ; ) {
       for (const signal of request.signals) signal?.throwIfAborted();
-      const broker = this.brokers[0];
+      const brokers = this.connection.httpBrokers;
+      const broker = brokers[0];
       const controller = new AbortController();
       const attempt = (settings) => exchange(fetch, broker, settings, request, controller.signal);
       const limitMs = Math.min(attemptMs + clampMs(waitMs), deadline - performance.now());
@@ -115,7 +116,7 @@ export class Http {
       } catch (error) {
         controller.abort();
         for (const signal of request.signals) signal?.throwIfAborted();
-        if (isOutage(error) && broker === this.brokers[0]) this.brokers.push(this.brokers.shift());
+        if (isOutage(error) && broker === brokers[0]) brokers.push(brokers.shift());
         if (error.code === "outcome_unknown") history.unknown = error;
         if (read) error.read = read;
         const delayMs = backoff.nextMs();

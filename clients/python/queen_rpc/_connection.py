@@ -214,6 +214,8 @@ class Connection:
             self.session = usable[0]
             first = self.urls.index(self.session.url)
             self.urls = self.urls[first:] + self.urls[:first]
+            # Only a session learns that its broker is stopping or excluded, so HTTP requests follow it.
+            self.http.urls = list(self.urls)
             self.renew_token()
             self.notify(self.settings.on_connected, self.session.url.geturl())
         return bool(usable)

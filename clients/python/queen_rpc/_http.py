@@ -16,9 +16,10 @@ ATTEMPT_TIMEOUT_MIN_S = 3
 ATTEMPT_TIMEOUT_MAX_S = 64
 # With less time than this, another attempt would only turn a known outcome into an unknown one.
 RETRY_TIME_MIN_S = 0.25
+UNAVAILABLE_CODES = "unavailable", "durable_unavailable", "ephemeral_unavailable", "ephemeral_forward_failed"
 # After these, the next broker is tried.
-OUTAGE_CODES = "unavailable", "outcome_unknown", "durable_unavailable", "ephemeral_unavailable", "too_many_connections"
-RETRY_CODES = *OUTAGE_CODES, "owner_moved", "overloaded", "rate_limited", "ephemeral_forward_failed"
+OUTAGE_CODES = *UNAVAILABLE_CODES, "outcome_unknown", "too_many_connections"
+RETRY_CODES = *OUTAGE_CODES, "owner_moved", "overloaded", "rate_limited"
 
 
 def present(**fields):

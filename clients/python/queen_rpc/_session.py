@@ -231,7 +231,7 @@ class Session(WSListener):
                         member.end(error_of(frame))
                         member.leave()
                 case "reconnect":
-                    self.retire("the broker is stopping or has been evicted")
+                    self.retire("the broker is stopping or is cut off from its cluster")
         self.close_if_drained()
 
     def on_result(self, frame):

@@ -2,6 +2,7 @@
 
 import threading
 import time
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
@@ -46,17 +47,44 @@ def test_losing_one_partition_of_a_lease_does_not_affect_the_other(client, broke
     assert effects(broker, name) == (["kept"], "kept", True)
 
 
-def test_web_page_is_not_taken_for_a_result(connect, broker, queue):
-    class Page(BaseHTTPRequestHandler):
+@contextmanager
+def fixed_response(status, content_type, body):
+    """Yields the URL of a server that gives this response to every request."""
+
+    class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/html\r\n\r\n<p>Maintenance</p>")
+            self.wfile.write(f"HTTP/1.0 {status}\r\nContent-Type: {content_type}\r\n\r\n{body}".encode())
 
         do_POST = do_GET
 
-    with ThreadingHTTPServer((HOST, 0), Page) as server:
+    with ThreadingHTTPServer((HOST, 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
-        urls = f"http://{HOST}:{server.server_port},{broker.url}"
+        try:
+            yield f"http://{HOST}:{server.server_port}"
+        finally:
+            server.shutdown()
+
+
+def test_failover_passes_a_broker_that_cannot_reach_the_owner(connect, broker, name):
+    body = '{"error": "no link", "code": "ephemeral_forward_failed", "reason": "not_executed"}'
+    with fixed_response("503 Service Unavailable", "application/json", body) as url:
+        client = connect(QUEEN_URL=f"{url},{broker.url}")
+        assert client.ephemeral.push(name, 1)["pushed"] == 1
+
+
+def test_requests_follow_the_session_to_another_broker(connect, broker, proxy, name):
+    proxy.blocked = "/session"
+    client = connect(QUEEN_URL=f"{proxy.url},{broker.url}")
+    client.ephemeral.push(name, 1)
+    client.serve(name, concurrency=1)
+    client.ephemeral.push(name, 2)
+    assert proxy.count("/push") == 1
+
+
+def test_web_page_is_not_taken_for_a_result(connect, broker, queue):
+    with fixed_response("200 OK", "text/html", "<p>Maintenance</p>") as url:
+        urls = f"{url},{broker.url}"
         producer, worker = connect(QUEEN_URL=urls), connect(QUEEN_URL=urls)
         assert producer.http("GET", "/") == "<p>Maintenance</p>"
         producer.push(queue, 1)
@@ -64,7 +92,6 @@ def test_web_page_is_not_taken_for_a_result(connect, broker, queue):
         worker.work(queue, concurrency=1)
         worker.expect_job(1)
         worker.wait_for_log("not from a broker")
-        server.shutdown()
 
 
 def test_work_explains_how_to_choose_concurrency(client, queue):

@@ -4,7 +4,7 @@
 //! - [`mesh`] runs several cores with random frame delivery and audits the history that clients
 //!   observed (5,000 seeds).
 //! - [`messaging`] runs calls on several brokers, with moves and failing links (400 seeds).
-//! - [`exclusion`] runs the rule that routes around broken links, on three to five brokers (300 seeds).
+//! - [`exclusion`] runs the rule that routes around broken links, on three to five brokers (100 seeds).
 //! - [`catalog`] interleaves persisted declarations with other commands.
 //!
 //! Without `QUEEN_TEST_FULL`, a tenth of the seeds run.

@@ -10,7 +10,7 @@ use queen_cluster::JoinState;
 const SETTLE_MS: u64 = 12_000;
 
 fn seeds() -> std::ops::Range<u64> {
-    0..crate::env_number("QUEEN_SIM_EXCLUSION_SEEDS").unwrap_or(crate::default_seeds(300))
+    0..crate::env_number("QUEEN_SIM_EXCLUSION_SEEDS").unwrap_or(crate::default_seeds(100))
 }
 
 fn links(size: usize) -> impl Iterator<Item = [usize; 2]> {

@@ -44,6 +44,8 @@ impl<const COUNT: usize> Cluster<COUNT> {
         broker.wait_for_brokers(COUNT);
         let settled = format!("all members have adopted the placement members={COUNT}");
         eventually("the placement has settled", || broker.output().contains(&settled));
+        // Libraries avoid a broker that no peer has confirmed yet.
+        eventually("the broker is ready", || broker.plain_client().get("/readyz").status == 200);
         eventually("the broker is connected", || {
             let health = broker.plain_client().get("/health").json();
             health["status"] == "healthy" && health["database"] == "connected"

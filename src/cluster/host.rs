@@ -27,6 +27,11 @@ pub trait Host {
     /// has closed its sending side.
     fn on_half_close(&self, request_id: RequestId);
 
+    /// Whether a request passed to [`Self::execute`] is an unfinished pop that may wait for messages.
+    fn is_long_poll(&self, _request_id: RequestId) -> bool {
+        false
+    }
+
     /// Releases, on this broker, a lease whose messages did not reach the client.
     fn release(&self, lease_id: Uuid);
 

@@ -235,7 +235,7 @@ impl Inbound {
         false
     }
 
-    async fn serve(&self, socket: Stream, handshake: Handshake) -> io::Result<()> {
+    async fn serve(self: &Rc<Self>, socket: Stream, handshake: Handshake) -> io::Result<()> {
         let dialer = handshake.dialer;
         let link = Link::new(socket, self.host.budgets(), dialer, handshake.version)?;
         handshake.accept(link.stream()).await?;
@@ -248,6 +248,9 @@ impl Inbound {
 
         self.cluster.exclusion().on_link_accepted();
         peer.link.reports_on.get_or_init(|| Arc::clone(&self.cluster));
+        let inbound = Rc::clone(self);
+        let on_unresponsive = move || inbound.return_long_polls(generation);
+        peer.link.on_unresponsive.get_or_init(|| Box::new(on_unresponsive));
         let id = host::open_link(&peer.link, None, &*self.host);
         let on_frame = |frame| match frame {
             Frame::Message { fields, body } => host::receive(&*self.host, id, fields, body),
@@ -265,6 +268,20 @@ impl Inbound {
         }
         self.host.on_link_event(LinkEvent::Closed(id));
         Ok(())
+    }
+
+    /// Rejects the long polls of a link that may be broken. The messages that they took would stay
+    /// leased, or be lost with `autoAck`, although other consumers can receive them.
+    fn return_long_polls(&self, generation: u64) {
+        let Some(peer) = self.peers.borrow().get(&generation).cloned() else { return };
+        let numbers = Vec::from_iter(peer.in_flight.borrow().by_number.keys().copied());
+        for number in numbers {
+            let request_id = RequestId::forwarded(self.core, generation, number);
+            if self.host.is_long_poll(request_id) {
+                self.reject(request_id);
+                self.host.cancel(request_id);
+            }
+        }
     }
 
     fn release(&self, peer: &Peer, lease_id: Uuid) {

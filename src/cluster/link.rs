@@ -71,6 +71,8 @@ pub(super) struct Link {
     pub(super) last_input: Cell<MonoTime>,
     /// If set, pings carry the state of this broker's links.
     pub(super) reports_on: OnceCell<Arc<Cluster>>,
+    /// Called at each ping while the peer has been silent for longer than [`UNRESPONSIVE_MS`].
+    pub(super) on_unresponsive: OnceCell<Box<dyn Fn()>>,
     closes_after_flush: Cell<bool>,
     close_reason: RefCell<Option<String>>,
 }
@@ -99,6 +101,7 @@ impl Link {
             silence: Cell::default(),
             last_input: Cell::new(runtime::now()),
             reports_on: OnceCell::new(),
+            on_unresponsive: OnceCell::new(),
             closes_after_flush: Cell::new(false),
             close_reason: RefCell::default(),
         });
@@ -326,6 +329,11 @@ impl Link {
 
     fn ping(&self) {
         self.silence.set(self.silence.get() + PING_INTERVAL);
+        if self.silence.get() > Duration::from_millis(UNRESPONSIVE_MS)
+            && let Some(on_unresponsive) = self.on_unresponsive.get()
+        {
+            on_unresponsive();
+        }
         if self.silence.get() >= SILENCE_TIMEOUT {
             self.close("the peer stopped responding");
         } else {

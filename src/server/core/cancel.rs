@@ -30,6 +30,15 @@ impl ShardCore {
         self.retry_missed(now);
     }
 
+    /// Whether a request is an unfinished pop of either class that may wait for messages.
+    pub fn is_long_poll(&self, request_id: RequestId) -> bool {
+        match self.in_flight.get(&request_id) {
+            Some(PendingRequest::LongPoll(_)) => true,
+            Some(PendingRequest::Durable(pending)) => pending.is_long_poll,
+            _ => self.shard.is_parked(request_id),
+        }
+    }
+
     /// Ends a long poll or a slow read early because its client has sent FIN. Other requests continue.
     pub fn on_half_close(&mut self, now: MonoTime, request_id: RequestId) {
         let core = match self.in_flight.get_mut(&request_id) {

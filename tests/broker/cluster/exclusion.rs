@@ -243,3 +243,42 @@ fn closed_link_is_a_gap_before_it_reopens() {
     network.make_undialable(1);
     session.expect_gap(subscriber);
 }
+
+#[test]
+fn handler_is_cancelled_when_its_broker_reaches_neither_owner_nor_caller() {
+    let (Cluster { brokers: [owner, other], .. }, network) = &Network::start();
+    let service = name_with_owners(1, 2, 2);
+    let (mut caller, mut worker) = (owner.session(), other.session());
+    worker.serve(&service, json!({}));
+    let call = caller.call(Frame::call(&service, "long").with_timeout_ms(600_000));
+    let held = worker.next_call();
+
+    network.make_undialable(1);
+    caller.outcome(call).expect_failure(502, "worker_lost");
+    worker.expect_cancel(&held);
+}
+
+#[test]
+fn waiting_pops_are_returned_before_their_silent_link_closes() {
+    let (Cluster { brokers: [owner, other], .. }, network) = &Network::start();
+    let name = name_with_owners(1, 2, 2);
+    let queue = owner.queue_named(&name);
+    queue.configure(json!({}));
+    let (mut durable, mut ephemeral) = (other.plain_client(), other.plain_client());
+    durable.send("GET", LONG_POLL, None);
+    wait_for_long_polls(owner, 1);
+    ephemeral.send("GET", &queue.pop_target("autoAck=true&wait=true&timeout=60000"), None);
+    eventually("the pop waits", || queue.waiting() == 1);
+
+    network.separate(1, 2);
+    wait_for_long_polls(owner, 0);
+    eventually("the pop has ended", || queue.waiting() == 0);
+    queue.push(&numbers(0..1));
+    network.0.iter().for_each(|link| link.restore_dialers());
+
+    // It is sent again, whereas a link that had closed would have failed it.
+    push(owner, "after");
+    assert_eq!(payloads(&durable.read()), ["after"]);
+    assert_eq!(ephemeral.read().expect(200)["messages"], json!([]));
+    assert_eq!(queue.pop_one("").payload, 0);
+}

@@ -42,7 +42,6 @@ README_ROWS = {
     "Durable push, 64 clients": ("^push, 64 clients", "", "pgmq|with fsync"),
     "Durable push, 1 client": ("^push, 1 client", "", "pgmq|with fsync"),
 }
-STRING_PAYLOAD = "a payload that is mostly one long string, which is cheaper to parse than records"
 UNEVEN = "8 workers, one call at a time each, 100 calls/s. Calls take 2 ms, but every 50th takes 500 ms."
 
 
@@ -304,8 +303,6 @@ def benchmark_sections(parts, rows, versions):
             libraries = ", ".join(dict.fromkeys(row["peer"] for row in results["rows"]))
             sections[part][0] += f" The NATS clients are {libraries}; {results['runtimes']}."
             sections[part].append("![Round trips per second](../charts/clients.svg)")
-        if part in sections and part != "payloads":
-            sections[part][0] += f" Payload: {results['payload']}."
         if part in sections and len({each["commit"] for each in parts.values()}) > 1:
             sections[part][0] += f" Commit {results['commit']}."
         if part == "load":
@@ -341,18 +338,14 @@ def load(out):
     runs = [json.loads(path.read_text()) for path in sorted(newest.iterdir())]
     parts = {}
     for part in PARTS:
-        measured = [
-            {"payload": "string", "commit": run["setup"]["commit"]} | run["parts"][part]
-            for run in runs
-            if part in run["parts"]
-        ]
-        # Runs with different payloads cannot be combined.
-        measured = [results for results in measured if results["payload"] == "records"] or measured
+        measured = [{"commit": run["setup"]["commit"]} | run["parts"][part] for run in runs if part in run["parts"]]
         # The most complete run determines the order of the rows.
         measured.sort(key=lambda results: -len(results["rows"]))
         if rows := [row | {"run": run} for run, results in enumerate(measured) for row in results["rows"]]:
-            combined = map(least_favourable, group(rows, "workload", "metric", "peer"))
-            parts[part] = merge(measured) | {"runs": len(measured), "rows": list(combined)}
+            combined = list(map(least_favourable, group(rows, "workload", "metric", "peer")))
+            # A run can repeat only some rows of a part.
+            run_counts = [{"runs": count} for count in sorted(len(row["by_run"]) for row in combined)]
+            parts[part] = merge(measured + run_counts) | {"rows": combined}
     return runs, parts
 
 
@@ -375,13 +368,7 @@ def generate(out):
     sections = benchmark_sections(parts, rows, setup)
     sections["setup"] = [conditions(len(runs), "../../bench/results")]
     run_counts = [len(row["by_run"]) for patterns in README_ROWS.values() for row in select(rows, *patterns)]
-    summary = [readme_table(rows, setup), conditions(max(run_counts, default=0), "bench/results")]
-    string_rows = [row for results in parts.values() if results["payload"] == "string" for row in results["rows"]]
-    if string_rows:
-        sections["setup"].append(f"Tables marked *Payload: string* were measured with {STRING_PAYLOAD}.")
-    has_string = [bool(select(string_rows, *patterns)) for patterns in README_ROWS.values()]
-    if any(has_string):
-        summary[-1] += f" {'These' if all(has_string) else 'Some'} rows use {STRING_PAYLOAD}."
+    summary = [readme_table(rows, setup), conditions(min(run_counts, default=0), "bench/results")]
     update_page(out, "docs/reference/benchmarks.md", sections)
     update_page(out, "README.md", {"summary": summary})
 

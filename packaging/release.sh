@@ -57,7 +57,7 @@ glibc=$(objdump --private-headers "$stage/queen" | grep -oP 'GLIBC_\K[0-9.]+' | 
 build_tarball() {
   local dir=$stage/$tarball
   install -D -m 755 "$stage/queen" "$dir/queen"
-  cp -r CHANGELOG.md LICENSE README.md docs tuning "$dir"
+  cp -r CHANGELOG.md LICENSE README.md SECURITY.md docs tuning "$dir"
   cat >"$dir/INSTALL.txt" <<END
 queen $version needs Linux on $(uname -m) with glibc $glibc or later.
 Run ./queen, or copy it to a directory on your PATH. See docs/operations/deployment.md for more.
@@ -73,7 +73,7 @@ build_deb() {
   install -D -m 600 -t "$dir/etc/queen" packaging/debian/queen.env
   install -D -m 644 -t "$dir/usr/lib/systemd/system" tuning/queen.service
   install -D -m 644 LICENSE "$docs/copyright"
-  cp -r --no-preserve=mode CHANGELOG.md README.md docs "$docs"
+  cp -r --no-preserve=mode CHANGELOG.md README.md SECURITY.md docs "$docs"
   install -D -m 755 -t "$dir/DEBIAN" packaging/debian/{postinst,prerm,postrm}
   echo /etc/queen/queen.env >"$dir/DEBIAN/conffiles"
   (cd "$dir" && find usr -type f -exec md5sum {} + >DEBIAN/md5sums)

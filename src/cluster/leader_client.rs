@@ -412,8 +412,13 @@ impl Requests {
     fn requeue(&mut self, request_id: RequestId) {
         let pending = self.pending.get_mut(&request_id).expect("sent requests are pending");
         pending.sent_on = None;
-        pending.first_rejected_at.get_or_insert_with(runtime::now);
-        pending.resend_at = runtime::now().after_ms(RESEND_DELAY_MS);
+        let now = runtime::now();
+        // A long poll can outlive several leaders or stalls, and gets the full time after each.
+        if pending.kind == RequestKind::LongPoll && now.since(pending.resend_at) > REROUTE_TIMEOUT {
+            pending.first_rejected_at = None;
+        }
+        pending.first_rejected_at.get_or_insert(now);
+        pending.resend_at = now.after_ms(RESEND_DELAY_MS);
         self.queue.insert(pending.sequence, request_id);
     }
 

@@ -276,7 +276,11 @@ fn waiting_pops_are_returned_before_their_silent_link_closes() {
     queue.push(&numbers(0..1));
     network.0.iter().for_each(|link| link.restore_dialers());
 
-    // It is sent again, whereas a link that had closed would have failed it.
+    // It is sent again after each stall, whereas a link that had closed would have failed it.
+    wait_for_long_polls(owner, 1);
+    network.separate(1, 2);
+    wait_for_long_polls(owner, 0);
+    network.0.iter().for_each(|link| link.restore_dialers());
     push(owner, "after");
     assert_eq!(payloads(&durable.read()), ["after"]);
     assert_eq!(ephemeral.read().expect(200)["messages"], json!([]));

@@ -205,4 +205,42 @@ mod tests {
         assert_eq!(end_turn(0, 0), (false, vec![2, 3]));
         assert!(add(1));
     }
+
+    /// Returns an eviction that has started at time zero, for one push.
+    fn evicting() -> Overdraft {
+        let queue = QueueRef { tenant: TenantId::DEFAULT, name: "q".into(), generation: 1 };
+        let overdraft = Overdraft::new(queue);
+        let push =
+            StoredPush { request_id: RequestId::NONE, pushed: Pushed::without_ttl(1), bytes: 1 };
+        overdraft.add(MonoTime::ZERO, push, Amount::default());
+        overdraft
+    }
+
+    fn at(ms: u64) -> MonoTime {
+        MonoTime::ZERO.after_ms(ms)
+    }
+
+    #[test]
+    fn pushes_are_answered_only_once_the_eviction_has_stalled() {
+        let overdraft = evicting();
+        let check = |ms| {
+            let mut replies = 0;
+            (overdraft.check_progress(at(ms), |_| replies += 1), replies)
+        };
+        let stall_ms = SHARD_STALL_MS + RESUME_MS;
+        assert_eq!(check(1), (Some(at(SHARD_STALL_MS)), 0));
+        assert_eq!(check(SHARD_STALL_MS), (Some(at(stall_ms)), 0));
+        assert_eq!(check(stall_ms - 1), (Some(at(stall_ms)), 0));
+        assert_eq!(check(stall_ms), (None, 1));
+        assert!(!overdraft.was_evicting(at(stall_ms), 10));
+    }
+
+    #[test]
+    fn eviction_is_recent_until_shortly_after_its_end() {
+        let overdraft = evicting();
+        assert!(overdraft.was_evicting(at(100), 10));
+        overdraft.end_turn(at(100), Amount::default, drop);
+        assert!(overdraft.was_evicting(at(109), 10));
+        assert!(!overdraft.was_evicting(at(110), 10));
+    }
 }

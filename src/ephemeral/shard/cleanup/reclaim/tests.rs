@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::registry::{Pressure, QueueRegistry, RegistryConfig};
+use crate::registry::{Pressure, QueueRegistry, RegistryConfig, Removal};
 use crate::routing;
 use crate::shard::{Effect, Shard, ShardSettings};
 use crate::types::{Command, Configure, Grant, Incarnation, Pop, Push, Reply};
@@ -15,6 +15,7 @@ use queen_types::{
 
 /// Several times as many inboxes as fit.
 const REQUESTS: usize = 20_000;
+const IDLE_MS: u64 = 300_000;
 
 struct Test {
     shards: [Shard; 2],
@@ -46,7 +47,8 @@ impl Test {
             shards: 2,
             ..crate::registry::tests::config()
         };
-        let registry = Arc::new(QueueRegistry::new(config).with_tenancy(has_tenancy));
+        let registry = QueueRegistry::new(config).with_tenancy(has_tenancy);
+        let registry = Arc::new(registry.with_abandoned_after(IDLE_MS));
         let shards = [0, 1].map(|shard| {
             let settings = ShardSettings {
                 incarnation: Incarnation(1),
@@ -54,7 +56,7 @@ impl Test {
                 shards: 2,
                 ttl_tick_ms: 100,
                 linger_ms: 60_000,
-                implicit_idle_ms: 300_000,
+                implicit_idle_ms: IDLE_MS,
             };
             Shard::new(settings, Arc::clone(&registry))
         });
@@ -126,6 +128,19 @@ impl Test {
             self.push(&inbox, 1).unwrap_or_else(|err| panic!("{inbox}: {err}"));
             self.inboxes += 1;
         }
+    }
+
+    fn advance(&mut self, ms: u64) {
+        self.now = self.now.after_ms(ms);
+        self.run(Vec::new()).unwrap();
+    }
+
+    /// Uses most of the broker's payload bytes, and lets the shards notice that.
+    fn fill_memory(&mut self) {
+        let push = Push { payloads: vec![vec![b'1'; 1 << 20].into(); 7], ..messages("large", 0) };
+        self.call("large", Command::Push(push)).unwrap();
+        self.advance(100);
+        self.push("large", 1).unwrap();
     }
 
     fn exists(&self, queue: &str) -> bool {
@@ -260,4 +275,35 @@ fn queues_in_use_are_rarely_examined_and_do_not_delay_the_others() {
     assert!(steps < 30_000, "{steps} steps in a second");
     test.now = test.now.after_ms(2_000);
     test.request(REQUESTS);
+}
+
+#[test]
+fn queue_that_nobody_has_read_is_deleted_only_when_memory_is_short() {
+    let mut test = Test::new(false);
+    test.push("unread", 1).unwrap();
+    test.advance(2 * IDLE_MS);
+    assert!(test.exists("unread"));
+    test.fill_memory();
+    assert!(!test.exists("unread") && test.exists("large"));
+}
+
+#[test]
+fn cursor_that_is_held_by_name_and_by_wildcard_counts_as_one_removal() {
+    let mut test = Test::new(false);
+    test.pop("room", "visitor", None, true);
+    let pop = Pop {
+        queue: name("room"),
+        partition: PartitionName::new(DEFAULT_PARTITION).ok(),
+        group: GroupName::new("visitor").unwrap(),
+        batch: 1,
+        wait_ms: None,
+        since: None,
+        auto_ack: true,
+    };
+    test.push("room", 2).unwrap();
+    test.call("room", Command::Pop(pop)).unwrap();
+    test.advance(2 * IDLE_MS);
+    test.pop("room", "present", None, true);
+    test.fill_memory();
+    assert_eq!(test.registry.abandoned().total(Removal::Cursors), 1);
 }

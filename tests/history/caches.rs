@@ -139,6 +139,8 @@ impl Injector<'_> {
             }
             Fault::FreezeBriefly => {
                 nodes[victim].broker.while_stopped(|| sleep_up_to(&mut self.rng, 2_500));
+                // The peers may still exclude it, until they have heard from it again.
+                sleep(ADOPTION_MARGIN);
                 self.wait_for_rejoin(victim, started, started);
             }
             Fault::FreezeUntilEvicted => {
@@ -173,6 +175,11 @@ impl Injector<'_> {
     }
 
     fn wait_for_rejoin(&self, broker: usize, moving_since: Duration, absent_since: Duration) {
+        // An excluded broker is listed and reachable, but its queues have yet to move back.
+        eventually_within(RECOVERY_TIMEOUT, "no broker is excluded", || {
+            let mut members = self.cluster.nodes.iter().flat_map(|it| it.broker.cluster_brokers());
+            members.all(|member| member["excluded"] == false)
+        });
         self.cluster.wait_for_brokers();
         sleep(ADOPTION_MARGIN);
         let now = self.workload.now();

@@ -11,8 +11,9 @@ use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within}
 
 pub(crate) const BROKERS: usize = 3;
 
-/// The test fails if the cluster needs longer than this to recover from a fault.
-pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The test fails if the cluster needs longer than this to recover from a fault. A broker that is
+/// excluded repeatedly waits for up to 120 s before it joins again.
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(crate) struct ReplicatedCluster {
     pub(crate) nodes: [Node; BROKERS],

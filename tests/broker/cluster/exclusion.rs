@@ -9,6 +9,7 @@ use crate::support::broker::free_port;
 use crate::support::eventually;
 use crate::support::link::Link;
 use crate::support::queue::{name_with_owners, numbers};
+use crate::support::resolver;
 use crate::support::session::calls::Frame;
 
 /// The proxies at the brokers' advertised addresses. Brokers are identified by their first numbers.
@@ -285,4 +286,35 @@ fn waiting_pops_are_returned_before_their_silent_link_closes() {
     assert_eq!(payloads(&durable.read()), ["after"]);
     assert_eq!(ephemeral.read().expect(200)["messages"], json!([]));
     assert_eq!(queue.pop_one("").payload, 0);
+}
+
+#[test]
+fn new_broker_is_ready_beside_one_with_a_wrong_address() {
+    let database = Database::create();
+    let plan = BrokerBuilder::any().on_database(&database);
+    let _first = start_as(&plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1"), "leader");
+    let second = plan.start();
+    wait_for_readiness(&second, "ready");
+    assert_eq!(second.cluster_brokers().len(), 2);
+}
+
+#[test]
+#[ignore = "slow"]
+fn broker_with_a_slow_name_is_excluded_only_once() {
+    let database = Database::create();
+    let plan = BrokerBuilder::any().on_database(&database).set("LD_PRELOAD", resolver::library());
+    let (first, second) = (start_as(&plan, "leader"), start_as(&plan, "follower"));
+    wait_for_readiness(&second, "ready");
+    let port = free_port();
+    let address = format!("{}:{port}", resolver::slow_name(4_000));
+    let slow = plan.set("QUEEN_ADVERTISE_ADDR", &address).start_on(port).unwrap();
+    wait_for_exclusion([&first, &second], &address);
+
+    for peer in [&first, &second] {
+        eventually("it has joined again", || excluded(peer).is_empty());
+    }
+    for peer in [&first, &second] {
+        wait_until_served(&name_with_owners(4, 2, 4), peer, &slow);
+        assert!(excluded(peer).is_empty());
+    }
 }

@@ -25,6 +25,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use ring::hmac;
 
+use super::known_addresses::KnownAddresses;
 use super::secret::{Secret, random};
 use super::view::{BrokerInfo, Cluster, View};
 use queen_http::Head;
@@ -164,15 +165,23 @@ impl Handshake {
     }
 }
 
-/// Connects to `peer` and runs the dialer's side. Blocks for the name lookup, and then for up to
+/// Connects to `peer` and runs the dialer's side. May block for a name lookup, and then for up to
 /// `timeout` per step. Returns the connection and its protocol version.
 pub(super) fn dial(
     peer: &BrokerInfo,
     view: &View,
     timeout: Duration,
 ) -> io::Result<(BlockingStream, u16)> {
-    let addresses = peer.address.trim_start_matches(TLS_PREFIX).to_socket_addrs()?;
-    upgrade(connect(addresses, timeout)?, peer, view, timeout)
+    static KNOWN_ADDRESSES: KnownAddresses = KnownAddresses::new();
+
+    let socket = match KNOWN_ADDRESSES.get(peer) {
+        Some(address) => TcpStream::connect_timeout(&address, timeout),
+        None => connect(peer.address.trim_start_matches(TLS_PREFIX).to_socket_addrs()?, timeout),
+    };
+    let result = socket.and_then(|socket| upgrade(socket, peer, view, timeout));
+    let address = result.as_ref().ok().and_then(|(stream, _)| stream.socket.peer_addr().ok());
+    KNOWN_ADDRESSES.set(peer, address, &view.brokers);
+    result
 }
 
 fn upgrade(

@@ -30,6 +30,7 @@ mod handshake;
 mod heartbeat;
 mod host;
 mod inbound;
+mod known_addresses;
 mod leader_client;
 mod link;
 mod link_monitor;

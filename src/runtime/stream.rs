@@ -248,9 +248,10 @@ impl Stream {
         self.shutdown(Shutdown::Both);
     }
 
-    /// Makes close send RST and discard unsent data.
-    pub fn reset_on_close(&self) {
+    /// Like [`Self::shutdown_both`], but also makes close send RST and discard unsent data.
+    pub fn abort(&self) {
         let _ = SockRef::from(self).set_linger(Some(std::time::Duration::ZERO));
+        self.shutdown_both();
     }
 
     /// Makes writes wait while the kernel holds more than `bytes` that it has not sent. Data in

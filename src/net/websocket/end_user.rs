@@ -135,8 +135,7 @@ impl<D> WebSocket<D> {
     pub(super) fn reset_if_overdrawn(&self) {
         if self.end_user.get().is_some_and(|user| user.is_overdrawn.take()) {
             self.closing_ticks.set(Some(CLOSE_TICKS));
-            self.stream.reset_on_close();
-            self.stream.shutdown_both();
+            self.stream.abort();
             self.discard_output();
         }
     }

@@ -165,10 +165,8 @@ impl<S: Shards> CatalogQueue<S> {
             Some(_) => Duration::ZERO,
             None => Duration::from_millis(ENGINE_QUEUE_TIMEOUT_MS),
         };
-        let is_overdue = |request: &CatalogRequest| request.sent_at.elapsed() >= timeout;
-        while self.requests.front().is_some_and(is_overdue)
-            && let Some(request) = self.requests.pop_front()
-        {
+        let is_overdue = |request: &mut CatalogRequest| request.sent_at.elapsed() >= timeout;
+        while let Some(request) = self.requests.pop_front_if(is_overdue) {
             self.time_out(request);
         }
         self.flush();

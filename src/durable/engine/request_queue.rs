@@ -106,10 +106,8 @@ impl RequestQueue {
                 (Duration::from_millis(ENGINE_QUEUE_TIMEOUT_MS), "timed out waiting for PostgreSQL")
             }
         };
-        let is_overdue = |request: &EngineRequest| request.sent_at.elapsed() >= timeout;
-        while self.requests.front().is_some_and(is_overdue)
-            && let Some(request) = self.requests.pop_front()
-        {
+        let is_overdue = |request: &mut EngineRequest| request.sent_at.elapsed() >= timeout;
+        while let Some(request) = self.requests.pop_front_if(is_overdue) {
             responder.reject_or_spool(request, reason);
         }
     }

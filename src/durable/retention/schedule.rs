@@ -35,9 +35,7 @@ impl Changes {
             Some(cache.queue(cache.find_partition(partition_id)?.queue).row.as_ref()?.id)
         });
         let expired = writes.expired_offsets.values().map(|row| row.partition.queue_id);
-        for queue_id in queues.chain(expired).chain(writes.queues.keys().copied()) {
-            self.queue_ids.insert(queue_id);
-        }
+        self.queue_ids.extend(queues.chain(expired).chain(writes.queues.keys().copied()));
         // The first group of a queue may start after all of its messages.
         for group in &writes.groups {
             self.names.insert((group.queue.tenant, Some(group.queue.name.clone())));

@@ -392,8 +392,7 @@ impl Spool {
     pub(crate) fn set_position(&mut self, position: u64) -> io::Result<()> {
         self.position = Some(position);
         while self.position.is_some()
-            && self.files.front().is_some_and(|file| file.end <= position)
-            && let Some(file) = self.files.pop_front()
+            && let Some(file) = self.files.pop_front_if(|file| file.end <= position)
         {
             if self.identity() != file.name.identity {
                 self.position = None;

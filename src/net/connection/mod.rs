@@ -384,10 +384,7 @@ impl<S: HttpService> ConnectionTask<S> {
             return;
         }
         let mut outbox = self.handle.outbox.borrow_mut();
-        let started = match &self.body {
-            Some(body) => body.has_started(),
-            None => false,
-        };
+        let started = self.body.as_ref().is_some_and(|body| body.has_started());
         if started || outbox.is_sealed() {
             self.continue_due = false;
         } else if outbox.all_responded() {

@@ -12,6 +12,8 @@ const ATTEMPT_TIMEOUT_MS = 3000;
 const ATTEMPT_TIMEOUT_MAX_MS = 64_000;
 // With less time than this, another attempt would only turn a known outcome into an unknown one.
 const RETRY_TIME_MIN_MS = 250;
+// Each request in progress needs a connection, so a burst would otherwise use up the file descriptors.
+const REQUESTS_MAX = 128;
 const UNAVAILABLE_CODES = ["unavailable", "durable_unavailable", "ephemeral_unavailable", "ephemeral_forward_failed"];
 const OUTAGE_CODES = [...UNAVAILABLE_CODES, "outcome_unknown", "too_many_connections"];
 
@@ -59,6 +61,9 @@ export class Http {
   /** The promise of each request in progress that is not a GET. */
   #writes = new Set();
   #closed = new AbortController();
+  #freeSlots = REQUESTS_MAX;
+  /** The functions that resume the requests that wait for a slot, oldest first. */
+  #waiters = new Set();
 
   constructor(connection, tls) {
     this.connection = connection;
@@ -81,11 +86,21 @@ export class Http {
    * - `read`: the key of a `kv.get`, which is added to its error so that a worker can wait for it.
    */
   async send(method, path, { body = null, query, signal, acceptsText, ...options }) {
-    if (options.waitMs > 0) query = { ...query, wait: true, timeout: clampMs(options.waitMs) };
+    const waitMs = clampMs(options.waitMs);
+    if (waitMs) query = { ...query, wait: true, timeout: waitMs };
     const parameters = Object.entries(query ?? {}).filter(([, value]) => (value ?? null) !== null);
     if (parameters.length) path += `${path.includes("?") ? "&" : "?"}${new URLSearchParams(parameters)}`;
     const signals = [signal, this.#closed.signal];
-    const request = { method, path, body: body === null ? null : toJson(body), acceptsText, signals };
+    const attemptMs = options.canResend ? ATTEMPT_TIMEOUT_MS : Infinity;
+    const request = {
+      method,
+      path,
+      body: body === null ? null : toJson(body),
+      acceptsText,
+      signals,
+      waitMs,
+      attemptMs,
+    };
     const response = this.#repeat(request, options);
     if (method.toUpperCase() !== "GET") this.#writes.add(response);
     return response.finally(() => this.#writes.delete(response));
@@ -96,27 +111,18 @@ export class Http {
     this.#closed.abort(closedError());
   }
 
-  async #repeat(request, { timeoutMs, waitMs, canResend, shouldRetry, history = {}, read }) {
+  async #repeat(request, { timeoutMs, canResend, shouldRetry, history = {}, read }) {
     this.fetch ??= platform.createFetch(this.tls, this.#closed.signal);
     const fetch = await this.fetch;
-    const deadline = shouldRetry ? Infinity : performance.now() + (timeoutMs ?? TIMEOUT_MS) + clampMs(waitMs);
-    let attemptMs = canResend ? ATTEMPT_TIMEOUT_MS : Infinity;
+    const deadline = shouldRetry ? Infinity : performance.now() + (timeoutMs ?? TIMEOUT_MS) + request.waitMs;
+    const attempt = () => this.#attempt(fetch, request, deadline);
+    // A long poll would keep others waiting, and a worker must be able to extend its leases.
+    const needsSlot = !request.waitMs && !shouldRetry;
     for (const backoff = new Backoff(); ; ) {
-      for (const signal of request.signals) signal?.throwIfAborted();
-      const brokers = this.connection.httpBrokers;
-      const broker = brokers[0];
-      const controller = new AbortController();
-      const attempt = (settings) => exchange(fetch, broker, settings, request, controller.signal);
-      const limitMs = Math.min(attemptMs + clampMs(waitMs), deadline - performance.now());
       try {
-        const response = await within(limitMs, this.connection.withToken(attempt), request.signals);
-        if (response) return response.body;
-        attemptMs = Math.min(2 * attemptMs, ATTEMPT_TIMEOUT_MAX_MS);
-        throw new QueenError("outcome_unknown", `no response from ${broker.httpUrl}: timed out`);
+        return await (needsSlot ? this.#inSlot(attempt, deadline, request.signals[0]) : attempt());
       } catch (error) {
-        controller.abort();
         for (const signal of request.signals) signal?.throwIfAborted();
-        if (isOutage(error) && broker === brokers[0]) brokers.push(brokers.shift());
         if (error.code === "outcome_unknown") history.unknown = error;
         if (read) error.read = read;
         const delayMs = backoff.nextMs();
@@ -126,6 +132,42 @@ export class Http {
         if (!isRepeated || !hasTime) throw shouldRetry ? error : (history.unknown ?? error);
         await sleep(delayMs, request.signals);
       }
+    }
+  }
+
+  async #inSlot(attempt, deadline, signal) {
+    if (this.#freeSlots) this.#freeSlots--;
+    else {
+      let resume;
+      const resumed = new Promise((resolve) => (resume = resolve));
+      this.#waiters.add(resume);
+      await within(deadline - RETRY_TIME_MIN_MS - performance.now(), resumed, [signal]).catch(() => {});
+      const hasSlot = !this.#waiters.delete(resume);
+      if (!hasSlot) throw new QueenError("unavailable", `not sent, because ${REQUESTS_MAX} requests are in progress`);
+    }
+    return attempt().finally(() => {
+      const [resumeNext] = this.#waiters;
+      if (this.#waiters.delete(resumeNext)) resumeNext();
+      else this.#freeSlots++;
+    });
+  }
+
+  async #attempt(fetch, request, deadline) {
+    for (const signal of request.signals) signal?.throwIfAborted();
+    const brokers = this.connection.httpBrokers;
+    const broker = brokers[0];
+    const controller = new AbortController();
+    const send = (settings) => exchange(fetch, broker, settings, request, controller.signal);
+    const limitMs = Math.min(request.attemptMs + request.waitMs, deadline - performance.now());
+    try {
+      const response = await within(limitMs, this.connection.withToken(send), request.signals);
+      if (response) return response.body;
+      request.attemptMs = Math.min(2 * request.attemptMs, ATTEMPT_TIMEOUT_MAX_MS);
+      throw new QueenError("outcome_unknown", `no response from ${broker.httpUrl}: timed out`);
+    } catch (error) {
+      controller.abort();
+      if (isOutage(error) && broker === brokers[0]) brokers.push(brokers.shift());
+      throw error;
     }
   }
 }

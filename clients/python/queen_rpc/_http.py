@@ -16,6 +16,8 @@ ATTEMPT_TIMEOUT_MIN_S = 3
 ATTEMPT_TIMEOUT_MAX_S = 64
 # With less time than this, another attempt would only turn a known outcome into an unknown one.
 RETRY_TIME_MIN_S = 0.25
+# Each request in progress needs a connection, so a burst would otherwise use up the file descriptors.
+REQUESTS_MAX = 128
 UNAVAILABLE_CODES = "unavailable", "durable_unavailable", "ephemeral_unavailable", "ephemeral_forward_failed"
 # After these, the next broker is tried.
 OUTAGE_CODES = *UNAVAILABLE_CODES, "outcome_unknown", "too_many_connections"
@@ -81,16 +83,18 @@ class Http:
         self.urls = list(connection.urls)  # The first is in use.
         self.pool = self.rejected_token = None
         self.writes = set()  # The requests for which `Client.close` waits.
+        self.slots = asyncio.Semaphore(REQUESTS_MAX)
 
     async def send(self, request, timeout):
         """Returns the body of the response. Repeats the request within `timeout`, as long as that is safe."""
         deadline = monotonic() + clamp(timeout) + request.wait
+        attempt = self.attempt if request.wait else self.attempt_in_slot  # A long poll would keep others waiting.
         if request.method != "GET":
             self.writes.add(request)
         try:
             while True:
                 try:
-                    return await self.attempt(request, deadline)
+                    return await attempt(request, deadline)
                 except QueenError as error:
                     delay = backoff_s(request.failures)
                     is_safe = request.is_idempotent or not request.may_have_run
@@ -102,6 +106,17 @@ class Http:
                         raise
         finally:
             self.writes.discard(request)
+
+    async def attempt_in_slot(self, request, deadline):
+        wait = deadline - RETRY_TIME_MIN_S - monotonic() if self.slots.locked() else None
+        try:
+            await asyncio.wait_for(self.slots.acquire(), wait)
+        except asyncio.TimeoutError:
+            raise QueenError("unavailable", f"not sent, because {REQUESTS_MAX} requests are in progress") from None
+        try:
+            return await self.attempt(request, deadline)
+        finally:
+            self.slots.release()
 
     async def attempt(self, request, deadline=inf):
         """Sends the request once, or again at once if a rejected token can be replaced."""

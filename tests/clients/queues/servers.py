@@ -182,6 +182,8 @@ class Proxy(socketserver.ThreadingTCPServer):
         self.requests = []
         # Requests that match close their connection instead of reaching the broker.
         self.blocked = None
+        # Requests that match wait until this is reset.
+        self.held = None
         self.pending_loss = None
         threading.Thread(target=self.serve_forever, args=[0.02]).start()
 
@@ -215,6 +217,8 @@ class Proxy(socketserver.ThreadingTCPServer):
                 self.requests.append(request)
                 if (blocked := self.blocked) and re.search(blocked, request):
                     return
+                while (held := self.held) and re.search(held, request):
+                    time.sleep(0.1)
             if source is broker and (loss := self.pending_loss) and re.search(loss[0], request) and loss[1] in data:
                 self.pending_loss = None
                 return

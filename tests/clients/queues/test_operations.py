@@ -11,6 +11,7 @@ import pytest
 from remote import RemoteError, Writes
 from servers import HOST, LONG, Broker, eventually, reserve_port
 
+REQUESTS_MAX = 128
 SECRET = "a secret that only this test uses"
 VALUES = [None, False, 0, "", [], {"text": "é\U0001f41d\n", "numbers": [1.5, -(2**53) + 1]}]
 
@@ -192,6 +193,22 @@ def test_pushes_open_no_session_and_reuse_connections(client, proxy, name):
         client.ephemeral.push(name, number)
     assert proxy.count("/session") == 0
     assert proxy.connections < 10
+
+
+def test_requests_beyond_the_limit_wait_except_those_of_workers(client, broker, proxy, queue, name):
+    broker.push(queue, 1)
+    client.work(queue, concurrency=1)
+    job = client.next_job()
+    proxy.held = "/push"
+    pushes = [client.ephemeral.push.begin(name, number, timeout=LONG) for number in range(REQUESTS_MAX + 20)]
+    eventually(lambda: proxy.count("/push") == REQUESTS_MAX)
+    with fails_with("unavailable"):
+        client.kv.put(name, "key", 1, ttl=3600, timeout=0.5)
+    assert client.ephemeral.pop(name, wait=0.01) == []
+    job.finish()
+    broker.wait_until_consumed(queue)
+    proxy.held = None
+    assert all(push.result(LONG)["pushed"] == 1 for push in pushes)
 
 
 def test_tls_tenant_and_token_renewal(connect, tmp_path, name):

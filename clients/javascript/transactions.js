@@ -24,8 +24,9 @@ export function keyOptions(options) {
 
 export const encodeTtl = (ms) => ((ms ?? Infinity) === Infinity ? undefined : Math.ceil(ms));
 
-export function encodePush({ queue, payload = null, partition, key = randomId(), ttlMs }) {
-  return { queue, payload, partition, transactionId: key, ttlMs: encodeTtl(ttlMs) };
+export function encodePush({ queue, payload = null, partition, key, ttlMs }) {
+  // The broker does not deduplicate an empty key.
+  return { queue, payload, partition, transactionId: key || randomId(), ttlMs: encodeTtl(ttlMs) };
 }
 
 export function encodeKv({ op, namespace: ns, key, value = null, ttlMs, operation }) {

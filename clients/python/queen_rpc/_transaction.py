@@ -105,7 +105,8 @@ class Job(Delivery[Payload], Transaction):
 
 
 def push_item(queue, payload, partition=None, key=None, ttl=None):
-    item = {"queue": queue, "payload": payload, "transactionId": uuid4().hex if key is None else key}
+    # The broker does not deduplicate an empty key.
+    item = {"queue": queue, "payload": payload, "transactionId": uuid4().hex if key in (None, "") else key}
     return item | present(partition=partition, ttlMs=milliseconds(ttl))
 
 

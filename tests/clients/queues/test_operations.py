@@ -143,7 +143,7 @@ def test_safe_operations_are_repeated_after_a_lost_response(client, broker, prox
     proxy.lose_response("/push")
     client.push(name, 1)
     proxy.lose_response("/push")
-    client.push_many(name, [{"payload": 2}, {"payload": 2}])
+    client.push_many(name, [{"payload": 2}, {"payload": 2, "key": ""}])
     proxy.lose_response("/transaction")
     assert client.commit(Writes().once(name, "marker", ttl=3600).push(name, 3).put(name, "key", 4, ttl=3600)) is True
     proxy.lose_response("/kv")

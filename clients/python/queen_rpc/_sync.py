@@ -5,7 +5,7 @@ import asyncio
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
 from functools import wraps
 from importlib import import_module
 from inspect import isasyncgenfunction, iscoroutinefunction
@@ -17,7 +17,7 @@ from ._calls import TIMEOUT_S, effective_timeout
 from ._loop_thread import END, FORKED, LoopThread, next_item
 from ._members import CLOSE_TIMEOUT_S
 from ._protocol import GapError, QueenError, log
-from ._queues import DurableQueues, EphemeralQueues, KeyValueStore
+from ._queues import DurableQueues, EphemeralQueues, KeyValueStore, Object
 from ._signals import stop_signals
 from ._streams import STREAM_TIMEOUT_S
 from ._timers import BACKOFF_MAX_S
@@ -94,13 +94,16 @@ class SyncClient:
         open_clients.add(self)
 
     push = blocking(DurableQueues.push)
-    push_many = blocking(DurableQueues.push_many)
     configure = blocking(DurableQueues.configure)
     schedule = blocking(DurableQueues.schedule)
     cancel_timer = blocking(DurableQueues.cancel_timer)
     commit = blocking(DurableQueues.commit)
     http = blocking(DurableQueues.http)
     work = blocking_work(DurableQueues.work)
+
+    def push_many(self, queue: str, messages: Iterable[Object], **options: Any) -> list[Object]:
+        """See `Client.push_many`. Iterates in the calling thread, because that may block or use a database."""
+        return blocking(DurableQueues.push_many)(self, queue, list(messages), **options)
 
     def set_token(self, token: str) -> None:
         """See `Client.set_token`."""
@@ -250,7 +253,6 @@ class SyncEphemeralQueues(SyncRoutes):
     """The methods of `Client.ephemeral`, in blocking form."""
 
     push = blocking(EphemeralQueues.push)
-    push_many = blocking(EphemeralQueues.push_many)
     pop = blocking(EphemeralQueues.pop)
     ack = blocking(EphemeralQueues.ack)
     configure = blocking(EphemeralQueues.configure)
@@ -259,6 +261,9 @@ class SyncEphemeralQueues(SyncRoutes):
     queues = blocking(EphemeralQueues.queues)
     depth = blocking(EphemeralQueues.depth)
     work = blocking_work(EphemeralQueues.work)
+
+    def push_many(self, queue: str, payloads: Iterable[Any], **options: Any) -> Object:
+        return blocking(EphemeralQueues.push_many)(self, queue, list(payloads), **options)
 
 
 class Feed:

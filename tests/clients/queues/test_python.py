@@ -2,9 +2,11 @@
 
 import asyncio
 import os
+import sqlite3
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from datetime import date
 from textwrap import dedent
 
@@ -88,6 +90,13 @@ def test_job_that_closes_its_client_commits_and_takes_no_later_writes(broker, qu
     assert broker.value(name, "key") == 1
     with pytest.raises(QueenError, match="the job has ended"):
         jobs[0].push(queue, 2)
+
+
+def test_push_many_iterates_in_the_calling_thread(client, name):
+    # The cursors of sqlite3 and Django reject another thread, and a slow one would delay lease extensions.
+    with closing(sqlite3.connect(":memory:")) as database:
+        for queues in (client, client.ephemeral):
+            queues.push_many(name, ({"payload": row} for row in database.execute("SELECT 1")), timeout=LONG)
 
 
 def test_timeout_holds_while_the_loop_is_blocked(client, name):

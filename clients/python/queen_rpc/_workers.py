@@ -164,11 +164,7 @@ class Worker(Consumer):
     async def _call_handler(self, job):
         current_job.set(job)
         try:
-            if self._threads:
-                run = self._connection.loop.run_in_executor
-                result = await run(self._threads, copy_context().run, call_in_thread, self._handler.call, job)
-            else:
-                result = self._handler.call(job)
+            result = await self._start_in_thread(job) if self._threads else self._handler.call(job)
             if isawaitable(result):
                 result = await result
             if type(result) in GENERATOR_TYPES:
@@ -186,6 +182,18 @@ class Worker(Consumer):
                 return self._record_failure(error)
         finally:
             job._is_closed = True
+
+    def _start_in_thread(self, job):
+        run = self._connection.loop.run_in_executor
+        try:
+            return run(self._threads, copy_context().run, call_in_thread, self._handler.call, job)
+        except RuntimeError as error:
+            # While the interpreter waits for the running handlers, every further job would fail.
+            if "shutdown" in str(error):
+                log.warning("%r: the worker stops, because the main thread has ended", self._queue)
+                job.cancelled = True
+                self._stop(monotonic() + CLOSE_TIMEOUT_S)
+            raise
 
     def _record_failure(self, error):
         """Returns the error's text, in a form that the broker can store."""

@@ -180,3 +180,27 @@ def test_program_pushes_and_exits_without_warnings(broker, name, program):
     result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=2 * LONG)
     assert (result.returncode, result.stderr) == (0, "")
     assert len(broker.api("GET", f"pop/queue/{name}")["messages"]) == 2
+
+
+def test_exit_without_close_spends_no_retry(broker, queue):
+    program = """
+        import concurrent.futures, contextlib, threading, time
+        started, executor = threading.Event(), concurrent.futures.ThreadPoolExecutor(1)
+        def handler(job):
+            started.set()
+            with contextlib.suppress(RuntimeError):  # Executors raise it once the main thread has ended.
+                while True:
+                    executor.submit(time.sleep, 0.01).result()
+            print("exiting", flush=True)
+            sys.stdin.read()
+        SyncClient().work(name, handler, concurrency=2, lease=3600)
+        started.wait()
+    """
+    broker.push(queue, "slow", partition="slow")
+    command = [sys.executable, "-c", PREAMBLE + dedent(program), queue]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, env=os.environ | {"QUEEN_URL": broker.url}, text=True, **pipes) as process:
+        process.stdout.readline()
+        broker.push(queue, "late")
+        assert "the worker stops" in process.stderr.readline()
+        assert eventually(lambda: broker.api("GET", f"pop/queue/{queue}"))["messages"][0]["data"] == "late"

@@ -55,15 +55,22 @@ async function createFetch(tls, signal) {
     signal.throwIfAborted();
     const startedAt = performance.now();
     const timeout = connectTimeoutMs(failedAfterMs.get(target.host) ?? 0);
-    const tcp = { ...tcpOptions(timeout), signal };
+    // A socket never removes its listener from a signal, so the client's signal would retain it.
+    const controller = new AbortController();
+    const abort = () => controller.abort();
+    const stopListening = () => signal.removeEventListener("abort", abort);
+    signal.addEventListener("abort", abort);
+    const tcp = { ...tcpOptions(timeout), signal: controller.signal };
     const proxy = selectProxy(target);
     const address = { host: target.hostname, port: target.port || (target.protocol === "http:" ? 80 : 443) };
     try {
       const httpSocket = proxy && (await promisify(tunnel(proxy, false, tcp, timeout))(address));
-      if (proxy && target.protocol === "http:") return httpSocket;
+      if (proxy && target.protocol === "http:") return httpSocket.once("close", stopListening);
       const openSocket = promisify(buildConnector({ ...tcp, ...tls, timeout }));
-      return await openSocket({ ...target, servername: null, httpSocket });
+      const socket = await openSocket({ ...target, servername: null, httpSocket });
+      return socket.once("close", stopListening);
     } catch (error) {
+      stopListening();
       failedAfterMs.set(target.host, performance.now() - startedAt);
       throw Object.assign(error, { isUnsent: true });
     }

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
+import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { getEventListeners, once } from "node:events";
 import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
@@ -66,6 +67,23 @@ const checks = {
     await assert.rejects(pop, { name: "AbortError" });
     await assert.rejects(client.push(queue, 2, { signal }), { name: "AbortError" });
     await until(async () => (await client.ephemeral.depth(queue, LONG)).waiting === 0);
+  },
+
+  async closedConnectionsAreFreed() {
+    const sockets = [];
+    const onSocket = ({ socket }) => sockets.push(new WeakRef(socket));
+    subscribe("net.client.socket", onSocket);
+    const server = createServer((_request, response) => response.writeHead(204, { connection: "close" }).end());
+    const client = new Client(`http://${await listen(server)}`);
+    for (let count = 0; count < 20; count++) await client.http("GET", "/", null, LONG);
+    server.close();
+    for (let count = 0; count < 20; count++) await assert.rejects(client.http("GET", "/", null, { timeoutMs: 200 }));
+    unsubscribe("net.client.socket", onSocket);
+    await sleep(1);
+    globalThis.gc();
+    const retained = sockets.filter((socket) => socket.deref()).length;
+    assert.ok(retained < 10 && sockets.length >= 20, `${retained} of ${sockets.length} sockets are retained`);
+    await client.close();
   },
 
   async closeFinishesWritesAndEndsReads(client, queue) {

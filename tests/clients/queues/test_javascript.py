@@ -14,6 +14,7 @@ def test_library_passes_its_own_checks(broker, name, tmp_path):
     settings = {"QUEEN_TLS_CERT": tmp_path / "cert", "QUEEN_TLS_KEY": tmp_path / "key", "QUEEN_DURABLE": "off"}
     with closing(Broker(tmp_path / "data", **settings)) as secure:
         script = Path(__file__).with_name("javascript_checks.mjs")
-        command = ["node", script, broker.url, secure.url.replace("http", "https"), tmp_path / "cert", name]
+        secure_url = secure.url.replace("http", "https")
+        command = ["node", "--expose-gc", script, broker.url, secure_url, tmp_path / "cert", name]
         result = subprocess.run(command, env={"PATH": os.environ["PATH"]}, stderr=subprocess.PIPE, timeout=LONG)
     assert (result.returncode, result.stderr) == (0, b""), result.stderr.decode()

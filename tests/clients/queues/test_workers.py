@@ -337,6 +337,16 @@ def test_busy_partition_does_not_starve_another(client, broker, queue):
     eventually(other_partition_runs)
 
 
+def test_rest_of_a_slow_batch_is_released_without_counting_a_delivery(client, broker, proxy, queue):
+    broker.configure(queue, maxDeliveries=5)
+    job = start_batch(client, broker, queue, 1, 2)
+    proxy.requests.clear()
+    time.sleep(1.1)
+    job.finish()
+    assert client.expect_job(2).attempt == 1
+    assert proxy.count("/ack") >= 1
+
+
 def test_new_group_starts_at_the_oldest_message(client, broker, queue):
     broker.push(queue, 1, 2)
     for group in ("billing", "audit"):

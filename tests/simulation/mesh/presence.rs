@@ -340,6 +340,50 @@ fn visitors_that_have_left_make_room_for_new_ones() {
 }
 
 #[test]
+fn visitors_that_never_catch_up_do_not_pass_a_backlog_on() {
+    for (partition, deletes_groups) in [(Some("a"), false), (None, false), (Some("a"), true)] {
+        for mut broker in brokers() {
+            broker.keep_reading(0);
+            // A third of the queue's capacity is pushed in the idle time.
+            for visitor in 0..60 {
+                broker.push("q", "a", small(330)).unwrap();
+                broker.keep_reading(IDLE_MS / 10);
+                broker.take(Pop { batch: 1, ..pop("q", partition, &visitor.to_string()) });
+                if deletes_groups && visitor > 1 {
+                    let departed = (visitor - 2).to_string();
+                    let Pop { queue, group, .. } = pop("q", None, &departed);
+                    broker.call(Command::DeleteGroup { queue, group }).unwrap();
+                }
+            }
+            broker.check();
+        }
+    }
+}
+
+#[test]
+fn new_group_gives_up_only_consumed_messages_from_before_its_first_pop() {
+    for (auto_ack, kept) in [(true, 1_100), (false, 7_000)] {
+        for mut broker in brokers() {
+            broker.take(pop("q", Some("a"), "gone"));
+            broker.push("q", "a", small(6_001)).unwrap();
+            broker.sleep(IDLE_MS / 2);
+            broker.take(Pop { batch: 5_901, ..pop("q", Some("a"), "first") });
+            broker.take(Pop { batch: 1, auto_ack, ..pop("q", Some("a"), "new") });
+            broker.push("q", "a", small(1_000)).unwrap();
+            broker.sleep(IDLE_MS / 2 + 1_000);
+
+            assert!(broker.push("q", "a", small(9_000)).is_err());
+            assert_eq!(broker.removed(Removal::Cursors), 1);
+            // Without `autoAck`, the first message is awaiting its ack.
+            assert_eq!(broker.length("q"), Some(kept + u64::from(!auto_ack)));
+            broker.take(pop("q", Some("a"), "first"));
+            assert!(broker.take(pop("q", Some("a"), "new")).len() as u64 >= kept);
+            broker.check();
+        }
+    }
+}
+
+#[test]
 fn unread_queues_go_oldest_first() {
     for (payloads, count) in [(small(1), 8_000), (small(100), 2_000), (large(100_000), 300)] {
         for mut broker in brokers() {

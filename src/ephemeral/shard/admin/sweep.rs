@@ -143,6 +143,7 @@ impl Shard {
         }
         let known = ring.groups.len();
         let touched = ring.touched;
+        let mut needs_room = false;
         ring.remove_groups(&mut self.garbage, |cursor| {
             let group = &local.groups[cursor.id];
             // A change of the group has emptied its ready list.
@@ -156,9 +157,13 @@ impl Shard {
             }
             self.overhead.add_leases(&local.shared, -i64::from(cursor.charged_bytes));
             let is_abandoned = !is_deleted || group.shared.is_abandoned();
+            needs_room |= is_abandoned || local.is_nearly_full();
             Some(if is_abandoned { CursorEnd::Abandoned } else { CursorEnd::GroupDeleted })
         });
         local.wildcard_groups.iter().for_each(|&group| ring.add_group(group));
+        if needs_room {
+            ring.release_inherited(|group| !local.groups[group].shared.uses_acks());
+        }
         self.overhead.update_ring(&local.shared, ring);
         self.registry.update_cursors(known, ring.groups.len());
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);

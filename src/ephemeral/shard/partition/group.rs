@@ -20,6 +20,8 @@ pub(crate) struct Group {
     pub(crate) named_at: MonoTime,
     /// Every message below this sequence number has been delivered at least once, or removed.
     pub(crate) cursor: u64,
+    /// The ring's tail when the cursor was added. The group has *inherited* the earlier messages.
+    pub(crate) joined_at: u64,
     /// Live messages at or above the cursor.
     pub(crate) unread: u64,
     /// Messages dropped before this group consumed them.
@@ -39,11 +41,12 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    pub(crate) fn new(id: GroupId, cursor: u64, unread: u64) -> Group {
+    pub(crate) fn new(id: GroupId, cursor: u64, tail: u64, unread: u64) -> Group {
         Group {
             id,
             named_at: MonoTime::NEVER,
             cursor,
+            joined_at: tail,
             unread,
             skipped: 0,
             leases: None,

@@ -62,6 +62,9 @@ pub(crate) struct Ring {
     recount: Range<u64>,
     /// Whether the recount follows the removal of an abandoned cursor.
     is_recount_for_abandoned: bool,
+    /// The recount retires the messages below this that any group has consumed. See
+    /// [`Ring::release_inherited`].
+    inherited_below: u64,
     /// A lower bound on the time from which a cursor is abandoned, as of the ring's last deadline.
     pub(crate) abandoned_at: MonoTime,
     /// From this sequence number on, every message that awaits redelivery is live.
@@ -106,6 +109,7 @@ impl Ring {
             groups: Cursors::default(),
             recount: 0..0,
             is_recount_for_abandoned: false,
+            inherited_below: 0,
             abandoned_at: MonoTime::NEVER,
             live_redeliveries_from: 0,
             expired_before: MonoTime::ZERO,

@@ -75,6 +75,38 @@ fn sigterm_fails_no_forwarded_push() {
 }
 
 #[test]
+fn sigterm_loses_no_message_of_a_long_poll_that_is_being_committed() {
+    let pair = Pair::start();
+    push(&pair.leader, 1);
+    assert_eq!(consume(&pair.leader), [1]);
+    push(&pair.leader, 2);
+    let mut lock_holder = pair.database.client();
+    lock_holder.batch_execute("BEGIN; LOCK queen.durable_cursor IN SHARE MODE").unwrap();
+    let mut client = pair.leader.plain_client();
+    client.send("GET", &format!("{LONG_POLL}&autoAck=true"), None);
+    eventually_within(WAIT_TIMEOUT, "the pop is being committed", || {
+        let blocked = "SELECT FROM pg_locks \
+            WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+        !lock_holder.query(blocked, &[]).unwrap().is_empty()
+    });
+
+    pair.leader.send_sigterm();
+    eventually_within(WAIT_TIMEOUT, "the leader stops", || {
+        std::net::TcpStream::connect(pair.leader.address()).is_err()
+    });
+    lock_holder.batch_execute("COMMIT").unwrap();
+    let response = client.read();
+    assert!(pair.leader.wait_for_exit().success());
+    wait_for_health(&pair.follower, "role", "leader");
+    // On a busy machine, the commit can time out instead. An error leaves its outcome open.
+    match response.status {
+        200 => assert_eq!(payloads(&response), [2]),
+        204 => assert_eq!(consume(&pair.follower), [2]),
+        status => assert_eq!(response.json()["code"], "durable_unavailable", "{status}"),
+    }
+}
+
+#[test]
 fn lease_survives_kill_of_the_leader() {
     let pair = Pair::start();
     push(&pair.leader, 1);

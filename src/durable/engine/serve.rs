@@ -174,6 +174,9 @@ impl Engine {
         }
         for request in unexecuted.into_iter().rev() {
             match &*request.command {
+                Command::Pop(pop) if pop.wait_ms.is_some() && self.shutdown.is_cancelled() => {
+                    self.responder.send(request.request_id, reply_at_shutdown(&request))
+                }
                 Command::Pop(pop) if pop.wait_ms.is_some() => {
                     self.responder.reject_or_spool(request, &cause.to_string())
                 }

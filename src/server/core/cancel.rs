@@ -105,11 +105,12 @@ impl ShardCore {
     }
 
     /// Begins shutdown: parked long polls return empty, and new ones do not wait. Waiting calls fail.
+    ///
+    /// The engine ends the durable long polls, because it may be committing a lease for one.
     pub fn stop(&mut self, now: MonoTime) {
         self.stopping = true;
         self.messaging.stop(now, &mut self.shard, &mut self.effects);
         self.run(|shard, effects| shard.drain_waiters(now, effects));
-        self.end_durable_long_polls(now);
         self.retry_missed(now);
     }
 }

@@ -17,7 +17,7 @@ use queen_durable::api::DurableContext;
 use queen_durable::engine::EngineRequest;
 use queen_durable::query::Cancellation;
 use queen_durable::storage::lease_id::lease_log_group;
-use queen_durable::types::{Command, Popped, Reply as DurableReply};
+use queen_durable::types::{Command, Reply as DurableReply};
 use queen_types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
 
 const PENDING_NOTIFICATIONS_MAX: usize = 4_096;
@@ -136,35 +136,6 @@ impl ShardCore {
     /// Releases a lease whose response could not be delivered.
     pub(crate) fn release(&mut self, now: MonoTime, lease_id: Uuid) {
         self.notify_engine(now, lease_log_group(lease_id), Command::Release { lease_id });
-    }
-
-    /// Completes the durable long polls of local clients with an empty result, for shutdown. The
-    /// engine rejects forwarded ones, so that they continue at the next leader.
-    pub(crate) fn end_durable_long_polls(&mut self, now: MonoTime) {
-        let is_long_poll = |pending: &PendingRequest| matches!(pending, PendingRequest::Durable(pending) if pending.is_long_poll);
-        let waiting: Vec<_> = self
-            .in_flight
-            .extract_if(|request_id, pending| !request_id.is_forwarded() && is_long_poll(pending))
-            .collect();
-        for (request_id, pending) in waiting {
-            let PendingRequest::Durable(pending) = pending else {
-                unreachable!("only durable requests were extracted");
-            };
-            self.cancel_durable(now, request_id, &pending);
-            let empty = Popped {
-                charge: Default::default(),
-                queue: None,
-                group: "".into(),
-                lease_id: None,
-                claims: Vec::new(),
-                conflation: None,
-            };
-            let reply = DurableReply::Popped(Box::new(empty)).into();
-            self.completions.push_back(Completion {
-                request_id,
-                response: Response::Worker(reply, pending.context),
-            });
-        }
     }
 
     /// Sends a command that has no reply, retrying while the inbox is full.
@@ -408,22 +379,14 @@ mod tests {
     }
 
     #[test]
-    fn shutdown_ends_long_polls() {
+    fn shutdown_leaves_long_polls_to_the_engine_and_starts_none() {
         let mut fixture = fixture(8);
         fixture.submit(1, pop(Some(5)));
-        fixture.submit(2, pop(None));
         fixture.core.stop(MonoTime::ZERO);
-        let completion = fixture.core.next_completion().unwrap();
-        assert_eq!(
-            (completion.request_id, context_of(completion)),
-            (request_id(1), DurableContext::Pop { autopilot: None, conflation: None, waits: true })
-        );
         assert!(fixture.core.next_completion().is_none());
-        assert!(matches!(fixture.submit(3, pop(Some(5))), Submission::Pending));
-        let sent: Vec<Command> = (0..4).map(|_| fixture.sent().1).collect();
-        let [Command::Pop(_), Command::Pop(_), Command::Cancel { .. }, Command::Pop(last)] =
-            &sent[..]
-        else {
+        assert!(matches!(fixture.submit(2, pop(Some(5))), Submission::Pending));
+        let sent = [(); 2].map(|()| fixture.sent().1);
+        let [Command::Pop(_), Command::Pop(last)] = &sent else {
             panic!("{sent:?}");
         };
         assert_eq!(last.wait_ms, None);

@@ -188,7 +188,7 @@ impl RequestHandler {
         }
     }
 
-    /// Completes all long polls with an empty result, for shutdown.
+    /// Ends the long polls, for shutdown. Those that wait in a local engine are ended by that engine.
     pub(crate) fn end_long_polls(&self) {
         self.end_leader_long_polls();
         self.with_core(ShardCore::stop);

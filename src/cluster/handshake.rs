@@ -52,6 +52,8 @@ const MAC_BYTES: usize = 32;
 /// the end, and keeps the version of the previous release (docs/internals/contributing.md).
 const VERSIONS: RangeInclusive<u16> = 4..=4;
 
+static KNOWN_ADDRESSES: KnownAddresses = KnownAddresses::new();
+
 /// Lists `versions` as the value of an `upgrade` header.
 fn offer(versions: RangeInclusive<u16>) -> String {
     Vec::from_iter(versions.map(|version| format!("queen-peer/{version}"))).join(", ")
@@ -172,15 +174,13 @@ pub(super) fn dial(
     view: &View,
     timeout: Duration,
 ) -> io::Result<(BlockingStream, u16)> {
-    static KNOWN_ADDRESSES: KnownAddresses = KnownAddresses::new();
-
     let socket = match KNOWN_ADDRESSES.get(peer) {
         Some(address) => TcpStream::connect_timeout(&address, timeout),
         None => connect(peer.address.trim_start_matches(TLS_PREFIX).to_socket_addrs()?, timeout),
     };
     let result = socket.and_then(|socket| upgrade(socket, peer, view, timeout));
     let address = result.as_ref().ok().and_then(|(stream, _)| stream.socket.peer_addr().ok());
-    KNOWN_ADDRESSES.set(peer, address, &view.brokers);
+    KNOWN_ADDRESSES.set(peer, address);
     result
 }
 
@@ -236,6 +236,9 @@ pub(super) fn refuses_connections(peer: &BrokerInfo, timeout: Duration) -> bool 
 
 /// Does not wait for a slow name server, because the heartbeat would be late.
 fn probe(peer: &BrokerInfo, timeout: Duration) -> io::Result<TcpStream> {
+    if let Some(address) = KNOWN_ADDRESSES.get(peer) {
+        return TcpStream::connect_timeout(&address, timeout);
+    }
     let address = peer.address.trim_start_matches(TLS_PREFIX).to_owned();
     let (sender, addresses) = mpsc::channel();
     let look_up = move || sender.send(address.to_socket_addrs());

@@ -8,7 +8,10 @@ use std::sync::{Mutex, MutexGuard};
 
 use super::view::BrokerInfo;
 
-/// The socket address of each peer whose latest handshake has succeeded.
+/// Far more than the brokers of a cluster, so that only the entries of former members are evicted.
+const ENTRIES_MAX: usize = 256;
+
+/// The socket address of each peer whose latest handshake has succeeded, newest first.
 pub(super) struct KnownAddresses(Mutex<Vec<(BrokerInfo, SocketAddr)>>);
 
 impl KnownAddresses {
@@ -21,21 +24,18 @@ impl KnownAddresses {
         entries.iter().find(|(known, _)| is_same_process(known, peer)).map(|&(_, address)| address)
     }
 
-    /// Records where `peer` was reached, or with `None` that it was not. Forgets former members.
-    pub(super) fn set(
-        &self,
-        peer: &BrokerInfo,
-        address: Option<SocketAddr>,
-        members: &[BrokerInfo],
-    ) {
-        let is_member = |known: &BrokerInfo| members.iter().any(|it| is_same_process(it, known));
+    /// Records where `peer` was reached, or with `None` that it was not.
+    pub(super) fn set(&self, peer: &BrokerInfo, address: Option<SocketAddr>) {
         let mut entries = self.lock();
-        entries.retain(|(known, _)| is_member(known) && !is_same_process(known, peer));
-        entries.extend(address.map(|address| (peer.clone(), address)));
+        entries.retain(|(known, _)| !is_same_process(known, peer));
+        if let Some(address) = address {
+            entries.insert(0, (peer.clone(), address));
+            entries.truncate(ENTRIES_MAX);
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<(BrokerInfo, SocketAddr)>> {
-        self.0.lock().expect("a panic aborts the process")
+        self.0.lock().expect("not poisoned")
     }
 }
 
@@ -48,24 +48,19 @@ fn is_same_process(first: &BrokerInfo, second: &BrokerInfo) -> bool {
 mod tests {
     use super::*;
 
-    fn broker(incarnation: &str, number: queen_types::BrokerNumber) -> BrokerInfo {
+    fn broker(incarnation: usize) -> BrokerInfo {
         let (address, version) = ("broker:6632".into(), String::new());
-        BrokerInfo { incarnation: incarnation.into(), address, version, number }
+        BrokerInfo { incarnation: incarnation.to_string(), address, version, number: 1 }
     }
 
     #[test]
-    fn address_is_kept_until_a_dial_fails_or_the_process_leaves() {
+    fn address_is_kept_until_a_dial_fails_or_it_is_the_oldest() {
         let address = Some(SocketAddr::from(([10, 0, 0, 1], 6632)));
-        let members = [broker("a", 1), broker("b", 2)];
-        let [first, second] = &members;
         let known = KnownAddresses::new();
-        known.set(first, address, &members);
-        assert_eq!(known.get(&broker("a", 3)), address);
-        assert_eq!(known.get(second), None);
-
-        known.set(second, address, &members[1..]);
-        assert_eq!(known.get(first), None);
-        known.set(second, None, &members);
-        assert_eq!(known.get(second), None);
+        (0..=ENTRIES_MAX).for_each(|incarnation| known.set(&broker(incarnation), address));
+        assert_eq!(known.get(&broker(0)), None);
+        assert_eq!(known.get(&BrokerInfo { number: 2, ..broker(1) }), address);
+        known.set(&broker(1), None);
+        assert_eq!([1, 2].map(|incarnation| known.get(&broker(incarnation))), [None, address]);
     }
 }

@@ -250,3 +250,32 @@ fn excluded_members_count_towards_a_majority_and_replace_the_last_owner() {
     cluster.run(5_000);
     assert_serving(&cluster, &[2, 3, 4]);
 }
+
+#[test]
+fn broker_that_reaches_nobody_is_isolated_but_ready() {
+    let mut cluster = Cluster::formed(0, 3);
+    cluster.is_database_up = false;
+    (0..2).for_each(|peer| cluster.cut(peer, 2));
+    cluster.run(4_000);
+    assert_eq!(cluster.assess(2).join_state, JoinState::Isolated);
+    assert_eq!(cluster.ready(), [0, 1, 2]);
+}
+
+#[test]
+fn without_a_majority_excluded_members_serve_beside_the_dead_owners() {
+    for (size, first_excluded, killed) in [(5, 4, 1..4), (4, 2, 0..2)] {
+        let mut cluster = Cluster::formed(0, size);
+        cluster.is_database_up = false;
+        for broker in first_excluded..size {
+            cluster.cut(0, broker);
+            cluster.run(4_000);
+            cluster.cuts.clear();
+        }
+        assert_serving(&cluster, &Vec::from_iter(0..first_excluded));
+        killed.for_each(|broker| cluster.kill(broker));
+        cluster.run(5_000);
+        for broker in cluster.running() {
+            assert_eq!(cluster.assess(broker).placement.owners.len(), size);
+        }
+    }
+}

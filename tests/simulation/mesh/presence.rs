@@ -215,6 +215,24 @@ fn replaced_cache_gives_way_in_any_partition() {
 }
 
 #[test]
+fn deleting_a_group_after_a_removal_drops_nothing_as_abandoned() {
+    for mut broker in brokers() {
+        broker.take(pop("q", Some("a"), "old"));
+        broker.push("q", "a", small(8_000)).unwrap();
+        broker.keep_reading(IDLE_MS + 1_000);
+        assert_eq!(broker.dropped(), 8_000);
+
+        let Pop { queue, group, .. } = pop("q", None, "deleted");
+        broker.take(pop("q", Some("a"), "deleted"));
+        broker.push("q", "a", small(10)).unwrap();
+        broker.keep_reading(0);
+        broker.call(Command::DeleteGroup { queue, group }).unwrap();
+        broker.keep_reading(0);
+        assert_eq!((broker.length("q"), broker.dropped()), (Some(0), 8_000));
+    }
+}
+
+#[test]
 fn cursor_that_is_in_nobodys_way_stays() {
     for mut broker in brokers() {
         broker.take(pop("q", Some("a"), "away"));

@@ -124,6 +124,7 @@ diff - files <<'END'
 ./usr/lib/systemd/system/queen.service -rw-r--r-- root/root
 ./usr/share/doc/queen/CHANGELOG.md -rw-r--r-- root/root
 ./usr/share/doc/queen/README.md -rw-r--r-- root/root
+./usr/share/doc/queen/SECURITY.md -rw-r--r-- root/root
 ./usr/share/doc/queen/copyright -rw-r--r-- root/root
 END
 cmp package/usr/bin/queen ../tarball/queen

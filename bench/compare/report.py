@@ -74,11 +74,13 @@ def least_favourable(results):
 
 
 def verdict(row):
-    """A range that includes 1, as it is printed, is level."""
-    leads = [round(ratio, 2) - 1 for ratio in row["ratio"]] if row["ratio"] else [row["queen"] - row["other"]]
-    if min(leads) <= 0 <= max(leads):
-        return "level"
-    return "ahead" if (leads[0] > 0) == is_higher_better(row) else "behind"
+    """A range that includes 1 is level. Rounding to the printed digits can cancel a lead, but never a loss."""
+    leads = [ratio - 1 for ratio in row["ratio"]] if row["ratio"] else [row["queen"] - row["other"]]
+    if not is_higher_better(row):
+        leads = [-lead for lead in leads]
+    if max(leads) < 0:
+        return "behind"
+    return "ahead" if round(min(leads), 2) > 0 else "level"
 
 
 def title(workload):

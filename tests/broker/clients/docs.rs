@@ -144,7 +144,19 @@ fn run_until_printed(mut command: Command, code: &str, lines: usize) -> String {
     output
 }
 
+/// Always true of Node.js, which has a default handler. Its examples reach `run()` before they
+/// handle a call or a job.
+fn catches_sigterm(pid: u32) -> bool {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
+    u64::from_str_radix(mask.trim(), 16).unwrap() & (1 << (Signal::TERM.as_raw() - 1)) != 0
+}
+
 fn stop(mut program: Tail, code: &str) {
+    // The broker lists a worker before the program reaches `run()`, which installs the handler.
+    eventually(&format!("this example handles SIGTERM:\n{code}"), || {
+        program.0.try_wait().unwrap().is_some() || catches_sigterm(program.0.id())
+    });
     signal(program.0.id(), Signal::TERM);
     let status = program.0.wait().unwrap();
     assert!(status.success(), "this example ended with {status}:\n{code}");

@@ -148,6 +148,13 @@ required_step() {
   [ ${#failed_steps[@]} -eq "$failures" ] || summarize || exit 1
 }
 
+# Repeats the start of the first few failed Rust tests' output, which can be thousands of lines back.
+repeat_failures() {
+  awk '/^---- .* stdout ----$/ && ++tests <= 5 { lines = 20 }
+       /^failures:$/ { lines = 0 }
+       lines-- > 0 { print substr($0, 1, 300) }' "$log"
+}
+
 # Prints the totals. Succeeds only if tests ran, every step passed and, in CI, nothing was skipped.
 summarize() {
   local name passed failed
@@ -159,6 +166,7 @@ summarize() {
   fi
   for name in "${skips[@]}"; do say "SKIPPED: $name"; done
   if [ -n "${CI:-}" ] && [ ${#skips[@]} -gt 0 ]; then failed_steps+=("CI must not skip tests"); fi
+  repeat_failures
   for name in "${failed_steps[@]}"; do say "FAILED: $name"; done
   read -r passed failed < <(awk '/^test result:/ { p += $4; f += $6 } END { print p + 0, f + 0 }' "$log")
   say "finished in $SECONDS s"

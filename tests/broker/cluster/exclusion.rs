@@ -141,6 +141,29 @@ fn isolated_leader_is_replaced_and_joins_again() {
 }
 
 #[test]
+fn excluded_leader_keeps_the_lead_until_another_broker_can_commit() {
+    let (Cluster { brokers: [leader, _, _], database }, network) = &Network::start();
+    // The heartbeats of the other two report that their engines cannot commit.
+    database.execute(
+        "CREATE FUNCTION public.report_error() RETURNS trigger LANGUAGE plpgsql
+         AS $$BEGIN NEW.error = 'cannot commit'; RETURN NEW; END$$;
+         CREATE TRIGGER report_error BEFORE UPDATE ON queen.broker FOR EACH ROW
+         WHEN (NEW.number <> 1) EXECUTE FUNCTION public.report_error()",
+    );
+    network.make_undialable(1);
+    wait_for_readiness(leader, "excluded");
+
+    let query = "SELECT heartbeats FROM queen.broker WHERE number = 1";
+    let at_exclusion = select_count(database, query);
+    eventually("it has had time to resign", || select_count(database, query) > at_exclusion + 8);
+    assert_eq!(health(leader)["role"], "leader");
+    assert_eq!(push(leader, "during"), "queued");
+
+    database.execute("DROP TRIGGER report_error ON queen.broker");
+    wait_for_health(leader, "role", "follower");
+}
+
+#[test]
 fn broken_pair_is_reported_and_its_excluded_broker_can_serve_alone() {
     let (Cluster { brokers: [first, second, third], .. }, network) = &Network::start();
     let unmoved = first.queue_named(&name_with_owners(2, 1, 3));

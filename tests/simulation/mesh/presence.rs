@@ -447,6 +447,38 @@ fn full_broker_recovers_unless_the_idle_time_is_zero() {
 }
 
 #[test]
+fn queue_that_was_in_use_during_a_shortage_goes_once_it_is_idle() {
+    for mut broker in brokers() {
+        broker.push("old", "a", large(3 << 20)).unwrap();
+        broker.sleep(IDLE_MS + 1_000);
+        broker.push("old", "a", small(1)).unwrap();
+
+        broker.sleep(IDLE_MS / 2);
+        broker.push("new", "a", large(6 << 20)).unwrap_err();
+        assert_eq!(broker.length("old"), Some(2));
+
+        broker.sleep(IDLE_MS / 2 + 1_000);
+        broker.push("new", "a", large(6 << 20)).unwrap();
+        assert_eq!(broker.length("old"), None);
+    }
+}
+
+#[test]
+fn queue_that_had_to_stay_goes_after_its_group_is_deleted() {
+    for mut broker in brokers() {
+        broker.take(lease("old", None, "workers"));
+        broker.push("old", "a", large(3 << 20)).unwrap();
+        broker.sleep(IDLE_MS + 1_000);
+        broker.push("new", "a", large(6 << 20)).unwrap_err();
+
+        let Pop { queue, group, .. } = pop("old", None, "workers");
+        broker.call(Command::DeleteGroup { queue, group }).unwrap();
+        broker.sleep(2 * IDLE_MS);
+        broker.push("new", "a", large(6 << 20)).unwrap();
+    }
+}
+
+#[test]
 fn queues_that_must_stay_do_not_delay_a_refusal() {
     let mut broker = Broker::new(5, false, IDLE_MS);
     for name in ["a", "b", "c", "d"] {

@@ -348,6 +348,20 @@ pub fn signal(pid: u32, signal: Signal) {
     let _ = kill_process(process_id(pid), signal);
 }
 
+/// Sends a signal to an idle process, and waits until that is idle again or has exited. The thread
+/// that acts on a signal can otherwise run after one that handles later input.
+#[track_caller]
+pub fn signal_and_settle(pid: u32, signal: Signal) {
+    self::signal(pid, signal);
+    let is_idle = || {
+        let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+        let mut ids = threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok());
+        ids.all(|id| !matches!(process_state(id), Some('R' | 'D')))
+    };
+    // One pass can miss a thread that the signal handler wakes meanwhile.
+    eventually_within(STOP_TIMEOUT, "the signal is handled", || (0..2).all(|_| is_idle()));
+}
+
 fn process_id(pid: u32) -> Pid {
     Pid::from_raw(pid.cast_signed()).expect("process id")
 }

@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use super::cli::Shell;
-use crate::support::data_dir::signal;
+use crate::support::data_dir::{signal, signal_and_settle};
 use crate::support::session::calls::Frame;
 use crate::support::tls::Certificate;
 use crate::support::token::{SECRET, bearer, bearer_with};
@@ -515,7 +515,7 @@ fn signal_drains_and_exits_with_success() {
         let (call, request) = fixture.call();
         signal(fixture.bridge.id(), stop);
         fixture.wait_for_workers(0);
-        signal(fixture.bridge.id(), Signal::TERM);
+        signal_and_settle(fixture.bridge.id(), Signal::TERM);
         // Gives the bridge time to exit too early.
         poll::sleep(Duration::from_millis(200));
         request.respond(OK, "1");

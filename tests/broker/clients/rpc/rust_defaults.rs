@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::support::data_dir::{DataDir, signal};
+use crate::support::data_dir::{DataDir, signal, signal_and_settle};
 use crate::support::token::{SECRET, bearer};
 use crate::support::unique;
 
@@ -86,7 +86,7 @@ async fn run_drains_at_the_first_signal_and_exits_only_at_a_second_interrupt() {
             signal(worker.0.id(), first);
             while !client.members(&outer).await.unwrap().is_empty() {}
             sleep(Duration::from_millis(600)).await;
-            signal(worker.0.id(), Signal::TERM);
+            signal_and_settle(worker.0.id(), Signal::TERM);
             if is_impatient {
                 signal(worker.0.id(), Signal::INT);
             } else {

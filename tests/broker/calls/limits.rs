@@ -101,8 +101,9 @@ fn unread_replies_are_limited_to_64_mib() {
 /// Returns a worker that does not read, and the id of a call of which it has received a part.
 fn stall_worker(service: &Service<'_>, caller: &mut Session) -> (Session, u32) {
     let mut worker = service.worker(9);
-    let id = caller.call(service.call(0).with_bytes(vec![0; 15 * MIB]));
+    let id = worker.keep_open_during(|| caller.call(service.call(0).with_bytes(vec![0; 15 * MIB])));
     eventually("the call is being written", || {
+        caller.send_pong();
         worker.send_pong();
         worker.stream().peek(&mut [0; 1_000]).is_ok_and(|bytes| bytes == 1_000)
     });

@@ -6,6 +6,8 @@ pub mod topics;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
 use std::net::TcpStream;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use queen_runtime::BlockingStream;
@@ -20,6 +22,9 @@ use calls::Frame;
 pub const SESSION_PATH: &str = "/api/v1/ephemeral/session";
 
 pub const VERSION: u32 = 2;
+
+/// The broker closes a session with code 1008 after 11 s without input.
+const PONG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reason that no further frame arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,6 +133,21 @@ impl Session {
     #[track_caller]
     pub fn send_pong(&mut self) {
         self.send_raw(&raw_frame(0x8a, ""));
+    }
+
+    /// Runs `action`, and meanwhile keeps the session open without reading from it.
+    pub fn keep_open_during<T>(&mut self, action: impl FnOnce() -> T) -> T {
+        self.send_pong();
+        thread::scope(|scope| {
+            // Dropping the sender ends the thread, also if `action` panics.
+            let (_running, finished) = mpsc::channel::<()>();
+            scope.spawn(move || {
+                while finished.recv_timeout(PONG_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    self.send_pong();
+                }
+            });
+            action()
+        })
     }
 
     /// Reads one WebSocket message, or returns `None` for a ping.

@@ -164,9 +164,6 @@ impl BrokerBuilder {
     pub fn start_expecting_failure(&self, port: u16) -> StartFailure {
         let broker = self.spawn_on(port);
         let status = broker.wait_for_exit();
-        eventually("broker output reaches EOF", || {
-            broker.collectors.iter().all(JoinHandle::is_finished)
-        });
         StartFailure { status: Some(status), output: broker.output() }
     }
 
@@ -417,12 +414,16 @@ impl Broker {
         self.signal(Signal::INT);
     }
 
+    /// Waits until the process has exited and [`Broker::output`] is complete.
     #[track_caller]
     pub fn wait_for_exit(&self) -> ExitStatus {
         let mut status = None;
         eventually_within(STOP_TIMEOUT, "the broker exits", || {
             status = self.child.lock().unwrap().try_wait().expect("wait for child");
             status.is_some()
+        });
+        eventually("broker output reaches EOF", || {
+            self.collectors.iter().all(JoinHandle::is_finished)
         });
         status.expect("exit status")
     }

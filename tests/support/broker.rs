@@ -349,6 +349,13 @@ impl Broker {
         String::from_utf8_lossy(&self.output.lock().unwrap()).into_owned()
     }
 
+    /// Waits until the output contains `text`. The log is written and collected by threads of
+    /// their own, so a line can arrive after a later response.
+    #[track_caller]
+    pub fn wait_for_log(&self, text: &str) {
+        eventually(&format!("the log contains {text:?}"), || self.output().contains(text));
+    }
+
     pub fn cores(&self) -> &Arc<CorePool> {
         &self.cores
     }

@@ -204,6 +204,7 @@ fn full_dedup_cache_is_listed_exported_and_logged_once() {
     assert_eq!(lines(&list), ["full_dedup_cache orders"]);
     assert!(column(&list["items"], "remedy")[0].contains("dedupWindowSeconds"), "{list}");
     assert!(misses() > 0.0);
+    fixture.broker.wait_for_log("the dedup cache is full");
     assert_eq!(fixture.broker.output().matches("the dedup cache is full").count(), 1);
 }
 

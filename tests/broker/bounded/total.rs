@@ -20,5 +20,5 @@ fn large_pushes_and_reads_fit_a_small_total() {
 
     let growth = fixture.broker.peak_resident_bytes() - before;
     assert!(growth < 64 * MIB as u64, "{growth}");
-    assert!(fixture.broker.output().contains("memory: total=256MiB"));
+    fixture.broker.wait_for_log("memory: total=256MiB");
 }

@@ -196,7 +196,7 @@ fn damaged_spool_file_is_replayed_kept_and_reported() {
         let health = env.broker.plain_client().get("/health").json();
         health["status"] == "degraded" && health["reason"].to_string().contains("0.damaged")
     });
-    assert!(env.broker.output().contains("is damaged"));
+    env.broker.wait_for_log("is damaged");
     assert_eq!(env.push("e").0, "queued");
     assert_eq!(ids(env.consume("g")), ["a", "c", "e"]);
     let kept = path.with_extension("damaged");

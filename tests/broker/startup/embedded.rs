@@ -54,9 +54,8 @@ fn first_start_creates_cluster_and_logs_progress() {
         broker.is_healthy()
     });
     wait_until_connected(&broker);
-    let output = broker.output();
     for step in ["creating an embedded PostgreSQL", "starting PostgreSQL"] {
-        assert!(output.contains(step), "{step} in {output}");
+        broker.wait_for_log(step);
     }
     let queue = broker.queue("private");
     declare(&queue, json!({"maxLength": 7}));

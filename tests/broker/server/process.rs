@@ -89,6 +89,7 @@ fn only_sigint_cuts_a_drain_short() {
     let calls = [worker.next_call(), worker.next_call()];
     for _ in 0..3 {
         broker.send_sigterm();
+        broker.wait_for_log("waiting up to");
         // Gives the broker time to exit too early.
         poll::sleep(Duration::from_millis(100));
     }

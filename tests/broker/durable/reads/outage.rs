@@ -36,7 +36,11 @@ fn waiting_fetch_ends_on_shutdown() {
     let body = json!({"entries": [{"queue": "q", "partition": "p", "offset": 1}],
         "maxWaitMs": 30_000});
     let mut client = broker.plain_client();
-    client.send("POST", "/api/v1/fetch", Some(body.to_string().as_bytes()));
+    let probe = client.request_bytes("GET", "/livez", None);
+    let fetch = client.request_bytes("POST", "/api/v1/fetch", Some(body.to_string().as_bytes()));
+    // The broker reads both at once. Before that, it could close the connection as idle.
+    client.send_raw(&[probe, fetch].concat());
+    client.read().expect(200);
     // After this round trip the fetch is parked, or about to be.
     broker.plain_client().get("/api/v1/resources/queues").expect(200);
     broker.send_sigterm();

@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use super::cli::Shell;
-use crate::support::data_dir::{signal, signal_and_settle};
+use crate::support::data_dir::{signal, signal_and_settle, suspend};
 use crate::support::session::calls::Frame;
 use crate::support::tls::Certificate;
 use crate::support::token::{SECRET, bearer, bearer_with};
@@ -354,7 +354,7 @@ fn response_to_an_unread_request_is_not_lost() {
         let call = fixture.start_call(Payload::Bytes(vec![0; 6 << 20]), &[("leave-unread", "1")]);
         let request = fixture.receive();
         // The bridge finds the response and the reset at the same time.
-        signal(fixture.bridge.id(), Signal::STOP);
+        suspend(fixture.bridge.id());
         request.write(response);
         drop(request);
         signal(fixture.bridge.id(), Signal::CONT);

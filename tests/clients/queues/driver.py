@@ -5,9 +5,11 @@ import itertools
 import json
 import logging
 import os
+import signal
 import ssl
 import sys
 import threading
+import time
 from concurrent.futures import Future, wait
 from operator import attrgetter
 
@@ -97,6 +99,9 @@ def respond(call, command):
 
 
 def read_commands(call):
+    # The main thread installs the handler when it enters `run()`.
+    while not callable(signal.getsignal(signal.SIGTERM)):
+        time.sleep(0.01)
     emit(ready=True)
     # A thread that is reading `sys.stdin` would make the interpreter abort at its exit.
     for command in map(json.loads, open(0, closefd=False)):

@@ -40,7 +40,8 @@ fn both_brokers_sort_and_search_all_queues_of_the_tenant() {
         assert_eq!(names(&list("search=jOB.2")), ["Job.20"]);
         assert_eq!(names(&list("search=box.20")), ["_inbox.20"]);
     }
-    assert_eq!(names(&bystander.get("activity/queues")), ["other"]);
+    let list = poll(&bystander, "queues", |list| list["total"] != 0);
+    assert_eq!(names(&list), ["other"]);
 }
 
 #[test]

@@ -332,6 +332,8 @@ fn scope_hides_services_and_the_public_metrics_name_none() {
         admin.post("ephemeral/request", json!({"queue": queue, "payload": 1, "timeoutMs": 100}));
     }
     poll(&admin, "attention", |list| column(&list["items"], "queue") == ["secret"]);
+    // Each service is reported on its own timer.
+    poll(&admin, "services", |list| column(&list["services"], "service").contains(&"mine"));
     assert!(admin.get("activity/services?interval=second")["history"][0].is_object());
 
     let scope = json!({"ephemeral": {"produce": ["mine"]}});

@@ -61,8 +61,10 @@ fn expiry_releases_bytes() {
         let list = queue.get("/api/v1/ephemeral/queues").expect(200);
         assert_eq!(list["cellBytes"], 0);
         assert_eq!(broker.sample("queen_ephemeral_bytes"), 0.0);
-        let dropped = broker.sample("queen_ephemeral_dropped_total{cause=\"ttl\"}");
-        assert_eq!(dropped, 4.0);
+        // A core publishes its counters after it has replied to other cores.
+        eventually("the drops are counted", || {
+            broker.sample("queen_ephemeral_dropped_total{cause=\"ttl\"}") == 4.0
+        });
     });
 }
 

@@ -11,7 +11,9 @@ use serde_json::json;
 use crate::catalog::fixtures::{broker_on, wait_until_connected};
 use crate::support::data_dir::{is_alive, signal, suspend_idle_backend};
 use crate::support::poll::{eventually, eventually_within, step};
-use crate::support::{Database, Server};
+use crate::support::tls::Certificate;
+use crate::support::token::{SECRET, bearer};
+use crate::support::{Broker, BrokerBuilder, Cluster, Database, Server, wait_for_propagation};
 
 /// Whether the server replies to an `SSLRequest` message.
 fn is_responsive(port: u16) -> bool {
@@ -95,6 +97,34 @@ fn broker_data_dirs_are_isolated_and_removed() {
     assert_eq!(dirs.each_ref().map(|dir| dir.exists()), [false, true]);
     drop(restarted);
     assert!(!dirs[1].exists());
+}
+
+#[test]
+fn changes_are_in_effect_after_waiting_for_propagation() {
+    const SWITCH: &str = "/api/v1/system/ephemeral";
+    let certificate = Certificate::new();
+    let builder = BrokerBuilder::any().with_tls(&certificate).set("QUEEN_TENANCY_HEADER", "on");
+    let cluster =
+        Cluster::<3>::start_with(builder.set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET));
+    let [first, second, third] = &cluster.brokers;
+    let token = bearer("admin", "root");
+    let admin = |broker: &Broker| broker.plain_client().with_header("authorization", &token);
+    for enabled in [false, true] {
+        admin(third).post(SWITCH, &json!({"enabled": enabled})).expect(200);
+        cluster.wait_for_propagation();
+        for broker in [first, second] {
+            assert_eq!(admin(broker).get(SWITCH).expect(200)["ephemeralEnabled"], enabled);
+        }
+    }
+
+    third.kill();
+    wait_for_propagation(&cluster.database, &[first, second]);
+    assert_eq!([first, second].map(|broker| broker.cluster_brokers().len()), [2, 2]);
+
+    for table in ["ephemeral_queue", "ephemeral_queue_removed"] {
+        let query = format!("SELECT FROM queen.{table}");
+        assert_eq!(cluster.database.client().execute(&query, &[]).unwrap(), 0, "{table}");
+    }
 }
 
 #[test]

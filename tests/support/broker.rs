@@ -360,6 +360,17 @@ impl Broker {
         &self.cores
     }
 
+    /// Waits until each shard has completed an iteration of its event loop.
+    #[track_caller]
+    pub fn wait_for_shards(&self) {
+        for shard in 0..self.cores.count() {
+            let mut client = self.cores.take(shard);
+            client.get("/livez").expect(200);
+            client.get("/livez").expect(200);
+            self.cores.put(shard, client);
+        }
+    }
+
     /// Returns a dedicated connection, rotating through the cores.
     #[track_caller]
     pub fn client(&self) -> Client {

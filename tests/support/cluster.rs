@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::queue::name_with_owners;
-use super::{Broker, BrokerBuilder, Database, eventually};
+use super::{Broker, BrokerBuilder, Database, eventually, wait_for_propagation, wait_until_formed};
 
 /// Brokers whose member numbers count from 1. The first is the leader.
 ///
@@ -29,21 +29,24 @@ impl<const COUNT: usize> Cluster<COUNT> {
 
     /// `start` starts the broker with an index, given the default settings for `database`.
     pub fn start_on(database: Database, start: impl Fn(usize, BrokerBuilder) -> Broker) -> Self {
-        const { assert!(COUNT > 1, "a lone broker does not log that its placement has settled") };
-        let brokers = std::array::from_fn(|index| {
+        let brokers: [Broker; COUNT] = std::array::from_fn(|index| {
             let broker = start(index, BrokerBuilder::any().on_database(&database));
             // This fixes the member number before the next broker starts.
             broker.wait_for_brokers(index + 1);
             broker
         });
-        brokers.iter().for_each(Self::wait_until_formed);
+        wait_until_formed(&brokers.each_ref());
+        brokers.iter().for_each(Self::wait_until_ready);
         Cluster { brokers, database }
     }
 
-    fn wait_until_formed(broker: &Broker) {
-        broker.wait_for_brokers(COUNT);
-        let settled = format!("all members have adopted the placement members={COUNT}");
-        eventually("the placement has settled", || broker.output().contains(&settled));
+    /// Calls [`wait_for_propagation`] for all brokers.
+    #[track_caller]
+    pub fn wait_for_propagation(&self) {
+        wait_for_propagation(&self.database, &self.brokers.each_ref());
+    }
+
+    fn wait_until_ready(broker: &Broker) {
         // Libraries avoid a broker that no peer has confirmed yet.
         eventually("the broker is ready", || broker.plain_client().get("/readyz").status == 200);
         eventually("the broker is connected", || {

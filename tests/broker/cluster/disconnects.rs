@@ -50,7 +50,7 @@ impl Forwarding {
         let depth = format!("/api/v1/ephemeral/queues/{}/depth", self.queue.name);
         client.get(&depth).expect(200);
         // Connects to each shard now, because an owner that is stopped for long drops its queues.
-        wait_for_shards(self.forwarder());
+        self.forwarder().wait_for_shards();
 
         let forwarded = || self.forwarder().sample("queen_ephemeral_forwarded_total");
         let forwarded_before = forwarded();
@@ -60,7 +60,7 @@ impl Forwarding {
                 None => client.send("GET", target, None),
             }
             eventually("the request is forwarded", || forwarded() > forwarded_before);
-            wait_for_shards(self.forwarder());
+            self.forwarder().wait_for_shards();
             abandon(self.forwarder(), client);
         });
     }
@@ -81,7 +81,7 @@ impl Forwarding {
 
         self.abandon("/api/v1/ephemeral/ack", Some(&body), abandon);
         self.wait_for_messages("acked", acks.len());
-        wait_for_shards(self.owner());
+        self.owner().wait_for_shards();
         assert_eq!(self.queue.pop_payloads("batch=9"), ["kept"]);
     }
 
@@ -93,7 +93,7 @@ impl Forwarding {
             let listing = self.queue.get("/api/v1/ephemeral/queues").json();
             listing["queues"][0]["options"]["maxLength"] == 7
         });
-        wait_for_shards(self.owner());
+        self.owner().wait_for_shards();
         assert_eq!(self.queue.depth()["pending"], self.partitions.len());
     }
 }
@@ -105,19 +105,9 @@ fn partition_on(queue: &Queue, shard: u16) -> String {
         .unwrap()
 }
 
-/// Waits until each shard has had time to process its earlier input.
-fn wait_for_shards(broker: &Broker) {
-    for shard in 0..usize::from(SHARDS) {
-        let mut client = broker.cores().take(shard);
-        client.get("/livez").expect(200);
-        client.get("/livez").expect(200);
-        broker.cores().put(shard, client);
-    }
-}
-
 fn reset_client(forwarder: &Broker, client: Client) {
     client.reset();
-    wait_for_shards(forwarder);
+    forwarder.wait_for_shards();
 }
 
 fn kill_forwarder(forwarder: &Broker, _client: Client) {

@@ -1,5 +1,6 @@
 //! Scheduling, cancelling, reading and firing timers.
 
+use crate::support::{wait_for_propagation, wait_until_formed};
 use crate::tenant::*;
 
 #[test]
@@ -289,6 +290,7 @@ fn lowered_limits_apply_on_every_path() {
     let fixture = start(&LOW_LIMITS);
     // This follower has the default limits, so it forwards the requests that the leader rejects.
     let follower = start_broker(&fixture.database, &[]);
+    wait_until_formed(&[&fixture.broker, &follower]);
     for broker in [&fixture.broker, &follower] {
         let tenant = Tenant::on(broker);
         for fields in [payload(string_of(100).to_string()), compressed_digits(1, 100)] {
@@ -320,6 +322,7 @@ fn timers_above_the_default_limits_outlast_their_settings() {
     let follower = start_broker(&fixture.database, &raised);
     let mut tenant = Tenant::on(&follower);
     tenant.post("system/kv-timers", json!({"timersFireEnabled": false})).expect(200);
+    wait_for_propagation(&fixture.database, &[&fixture.broker, &follower]);
     tenant.batch("timers", json!([schedule("distant", 3_153_600_000_000)]));
     let timers = json!([with(schedule("large", 1), compressed_digits(50, 100_000))]);
     let response = tenant.post("transaction", transaction(json!({"timers": timers})));

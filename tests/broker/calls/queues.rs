@@ -93,15 +93,15 @@ fn reset_and_deletion_drop_only_the_waiting_calls(service: &Service<'_>) {
     }
 }
 
-fn pause_fails_only_the_waiting_calls(service: &Service<'_>, brokers: &[Broker]) {
+fn pause_fails_only_the_waiting_calls(
+    service: &Service<'_>,
+    broker: &Broker,
+    wait_for_peers: impl Fn(),
+) {
     let enable = |enabled| {
         let switch = "/api/v1/system/ephemeral";
-        brokers[0].plain_client().post(switch, &json!({"enabled": enabled})).expect(200);
-        for broker in brokers {
-            let is_enabled =
-                || broker.plain_client().get("/api/v1/ephemeral/pop?queue=probe").status == 200;
-            eventually("the switch has changed", || is_enabled() == enabled);
-        }
+        broker.plain_client().post(switch, &json!({"enabled": enabled})).expect(200);
+        wait_for_peers();
     };
     let mut worker = service.worker(1);
     let mut caller = service.caller();
@@ -119,12 +119,15 @@ fn pause_fails_only_the_waiting_calls(service: &Service<'_>, brokers: &[Broker])
 
 #[test]
 fn pause_applies_on_one_broker() {
-    let brokers = [BrokerBuilder::any().start()];
-    pause_fails_only_the_waiting_calls(&Service::on(&brokers[0]), &brokers);
+    let broker = BrokerBuilder::any().start();
+    pause_fails_only_the_waiting_calls(&Service::on(&broker), &broker, || ());
 }
 
 #[test]
 fn pause_applies_through_other_brokers() {
     let cluster = Cluster::<3>::start().connected();
-    pause_fails_only_the_waiting_calls(&Service::at(&cluster, [1, 2, 3]), &cluster.brokers);
+    let service = Service::at(&cluster, [1, 2, 3]);
+    pause_fails_only_the_waiting_calls(&service, &cluster.brokers[0], || {
+        cluster.wait_for_propagation();
+    });
 }

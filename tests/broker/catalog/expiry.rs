@@ -9,7 +9,9 @@ use crate::catalog::fixtures::{
     wait_until_unlisted,
 };
 use crate::support::queue::numbers;
-use crate::support::{Broker, BrokerBuilder, Cluster, Database, eventually_within};
+use crate::support::{
+    Broker, BrokerBuilder, Cluster, Database, eventually_within, wait_for_propagation,
+};
 
 fn policy_count(broker: &Broker) -> usize {
     broker.client().get("/api/v1/policies").expect(200)["policies"].as_array().unwrap().len()
@@ -149,9 +151,8 @@ fn implicit_queues_use_the_default_options_of_the_grant() {
            VALUES ('{}', '{{"maxLength": 2, "policy": "dropOldest"}}')"#,
         TenantId::DEFAULT
     ));
-    eventually_within(WAIT_TIMEOUT, "the defaults apply", || {
-        old.row().unwrap()["options"]["maxLength"] == 2
-    });
+    wait_for_propagation(&database, &[&broker]);
+    assert_eq!(old.row().unwrap()["options"]["maxLength"], 2);
     new.try_push(None, &numbers(0..3)).assert_error(429, "queue_full");
     (0..6).for_each(|partition| new.push_to(&partition.to_string(), &numbers(0..1)));
     assert_eq!((new.drops("bounds"), &new.depth()["tier"]), (4, &json!("implicit")));

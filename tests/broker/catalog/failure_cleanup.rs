@@ -14,7 +14,7 @@ use crate::catalog::fixtures::{
     wait_until_disconnected, wait_until_stored,
 };
 use crate::support::data_dir::signal;
-use crate::support::{Broker, Database, Queue, Server, eventually_within};
+use crate::support::{Broker, Database, Queue, Server, eventually_within, wait_for_propagation};
 
 const TENANT: &str = "11111111-2222-4333-8444-555555555555";
 const OTHER: &str = "aaaaaaaa-bbbb-4ccc-8ddd-eeeeeeeeeeee";
@@ -62,11 +62,7 @@ fn stored_declarations_load_despite_lower_quota() {
         "INSERT INTO queen.ephemeral_queue (tenant, queue, options)
          SELECT '{TENANT}', 'q' || number, '{{\"maxLength\": 7}}' FROM generate_series(1, 3) AS number"
     ));
-    let first = queue_of(&broker, "q1", TENANT);
-    eventually_within(WAIT_TIMEOUT, "the grant applies", || {
-        first.get("/api/v1/ephemeral/queues").status == 200
-    });
-    drop(first);
+    wait_for_propagation(&database, &[&broker]);
     let assert_all_loaded = |broker: &Broker| {
         for number in 1..=3 {
             let queue = queue_of(broker, &format!("q{number}"), TENANT);

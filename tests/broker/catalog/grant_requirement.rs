@@ -3,11 +3,10 @@
 use serde_json::json;
 
 use crate::catalog::fixtures::{
-    WAIT_TIMEOUT, assert_unavailable, broker_on, declare, durable, wait_until_connected,
-    wait_until_disconnected,
+    assert_unavailable, broker_on, declare, durable, wait_until_connected, wait_until_disconnected,
 };
 use crate::support::broker::free_port;
-use crate::support::{Broker, Database, Queue, Server, eventually_within};
+use crate::support::{Broker, Database, Queue, Server, wait_for_propagation};
 
 const TENANT: &str = "11111111-2222-4333-8444-555555555555";
 const OTHER: &str = "aaaaaaaa-bbbb-4ccc-8ddd-eeeeeeeeeeee";
@@ -80,9 +79,7 @@ fn optional_grants_still_enforce_quotas() {
         "INSERT INTO queen.ephemeral_grant (tenant, max_bytes) VALUES ('{}', 0)",
         queen_types::TenantId::DEFAULT
     ));
-    eventually_within(WAIT_TIMEOUT, "the grant applies", || {
-        queue.try_push(None, &[json!(1)]).status == 403
-    });
+    wait_for_propagation(&database, &[&broker]);
     let response = queue.try_push(None, &[json!(1)]);
     response.assert_error(403, "ephemeral_quota_exceeded");
 }
@@ -98,8 +95,7 @@ fn grants_can_be_required_without_tenancy() {
         "INSERT INTO queen.ephemeral_grant (tenant) VALUES ('{}')",
         queen_types::TenantId::DEFAULT
     ));
-    eventually_within(WAIT_TIMEOUT, "the grant applies", || {
-        queue.try_push(None, &[json!(1)]).status == 201
-    });
+    wait_for_propagation(&database, &[&broker]);
+    queue.push(&[json!(1)]);
     declare(&queue, json!({}));
 }

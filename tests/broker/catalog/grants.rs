@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::catalog::fixtures::{WAIT_TIMEOUT, broker_on, declare, shared};
 use crate::support::queue::numbers;
-use crate::support::{Broker, Database, Queue, Response, eventually_within};
+use crate::support::{Broker, Database, Queue, Response, eventually_within, wait_for_propagation};
 
 /// A shared broker that requires grants. Each test creates its own tenants.
 struct Fixture {
@@ -52,16 +52,11 @@ impl Tenant<'_> {
         ));
     }
 
-    /// Sets the grant and waits until the broker admits the tenant.
+    /// Sets the grant and waits until the broker has applied it.
     #[track_caller]
     fn grant_and_wait(&self, columns: &str, values: &str) {
         self.grant(columns, values);
-        let queue = self.queue("admitted");
-        eventually_within(WAIT_TIMEOUT, "the grant applies", || {
-            queue.get("/api/v1/ephemeral/queues");
-            queue.get(&queue.pop_target("")).status == 200
-        });
-        queue.delete();
+        wait_for_propagation(&self.fixture.database, &[&self.fixture.broker]);
     }
 }
 
@@ -105,10 +100,7 @@ fn disabled_grant_returns_403() {
     tenant.grant_and_wait("", "");
     let queue = tenant.queue("q");
     queue.push(&numbers(0..3));
-    tenant.grant("enabled", "false");
-    eventually_within(WAIT_TIMEOUT, "the grant is disabled", || {
-        queue.get(&queue.pop_target("group=other")).status == 403
-    });
+    tenant.grant_and_wait("enabled", "false");
     assert_all_gated(&queue);
     // Messages are retained while the grant is disabled.
     tenant.grant_and_wait("", "");

@@ -4,13 +4,13 @@
 use serde_json::{Value, json};
 
 use crate::catalog::fixtures::{
-    broker_on, declare, durable, has_option, health, wait_for_option, wait_until_connected,
+    broker_on, declare, durable, has_option, health, wait_until_connected,
 };
 use crate::catalog::traffic::with_traffic;
 use crate::support::queue::numbers;
 use crate::support::restart::{RESTART_KINDS, RestartKind, RestartScenario};
 use crate::support::setup::in_parallel;
-use crate::support::{Broker, Database, Queue, Server};
+use crate::support::{Broker, Database, Queue, Server, wait_for_propagation};
 
 const LIST: &str = "/api/v1/ephemeral/queues";
 
@@ -40,7 +40,7 @@ fn assert_only_declaration_survives(end: RestartKind) {
     let queue = next.queue_named(&name);
     if end == RestartKind::Failover {
         // The standby may not have polled the latest declaration yet.
-        wait_for_option(&queue, "maxLength", 7);
+        wait_for_propagation(&database, &[&next]);
     }
     let rows = listed(&queue);
     assert_eq!(rows.len(), 1, "{rows:?}");

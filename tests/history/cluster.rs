@@ -7,7 +7,9 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::support::link::Link;
-use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within};
+use crate::support::{
+    Broker, BrokerBuilder, Database, Server, eventually_within, wait_until_formed,
+};
 
 pub(crate) const BROKERS: usize = 3;
 
@@ -34,7 +36,7 @@ impl ReplicatedCluster {
         let nodes = std::array::from_fn(|_| Node::start(&primary));
         let cluster = ReplicatedCluster { nodes, primary, standby };
         cluster.wait_until_drained();
-        cluster.wait_for_brokers();
+        wait_until_formed(&cluster.nodes.each_ref().map(|node| &node.broker));
         cluster
     }
 

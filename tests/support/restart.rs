@@ -1,7 +1,7 @@
 //! Ways to replace a running broker: clean restart, crash, rolling deploy and failover.
 
 use super::queue::{Queue, name_with_owners};
-use super::{Broker, BrokerBuilder};
+use super::{Broker, BrokerBuilder, wait_until_formed};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestartKind {
@@ -29,12 +29,12 @@ pub struct RestartScenario {
 
 impl RestartScenario {
     pub fn begin(end: RestartKind, builder: BrokerBuilder) -> RestartScenario {
-        RestartScenario {
-            broker: builder.clone().start(),
-            standby: (end == RestartKind::Failover).then(|| builder.clone().start()),
-            end,
-            builder,
+        let broker = builder.clone().start();
+        let standby = (end == RestartKind::Failover).then(|| builder.clone().start());
+        if let Some(standby) = &standby {
+            wait_until_formed(&[&broker, standby]);
         }
+        RestartScenario { end, builder, broker, standby }
     }
 
     /// Returns a new ephemeral queue that belongs to the broker being replaced.

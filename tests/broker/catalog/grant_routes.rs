@@ -5,7 +5,9 @@ use serde_json::{Value, json};
 use crate::catalog::fixtures::{
     WAIT_TIMEOUT, broker_on, wait_until_connected, wait_until_disconnected,
 };
-use crate::support::{Broker, BrokerBuilder, Database, Response, Server, eventually_within};
+use crate::support::{
+    Broker, BrokerBuilder, Database, Response, Server, eventually_within, wait_until_formed,
+};
 
 const GRANTS: &str = "/api/v1/system/grants";
 
@@ -56,7 +58,7 @@ fn changes_apply_at_once_and_reach_other_brokers() {
 
     let second = builder.start();
     wait_until_connected(&second);
-    broker.wait_for_brokers(2);
+    wait_until_formed(&[&broker, &second]);
     assert_eq!(list(&second, "").expect(200), json!({"grants": [unlimited]}));
     put(&second, &id, &json!({"enabled": false})).expect(200);
     eventually_within(WAIT_TIMEOUT, "the first broker rejects the tenant", || {

@@ -8,7 +8,7 @@ use crate::catalog::fixtures::{
 };
 use crate::support::data_dir::copy;
 use crate::support::queue::numbers;
-use crate::support::{Broker, Database, Server, eventually_within};
+use crate::support::{Broker, Database, Server, eventually_within, wait_until_formed};
 
 fn count(broker: &Broker) -> u64 {
     let list = broker.plain_client().get("/api/v1/ephemeral/queues?limit=1");
@@ -64,7 +64,7 @@ fn catalog_reloads_after_restore_from_backup() {
     wait_until_unlisted(&lost);
     declare(&lost, json!({"maxLength": 9}));
     let next = broker_on(&database).start();
-    broker.wait_for_brokers(2);
+    wait_until_formed(&[&broker, &next]);
     assert!(has_option(&next.queue_named(&kept.name), "maxLength", 7));
     assert!(has_option(&next.queue_named(&lost.name), "maxLength", 9));
 }
@@ -88,7 +88,7 @@ fn dropped_schema_is_recreated() {
     wait_until_connected(&broker);
     wait_until_stored(&queue, &json!({"maxLength": 8}));
     let next = broker_on(&database).start();
-    broker.wait_for_brokers(2);
+    wait_until_formed(&[&broker, &next]);
     assert!(has_option(&next.queue_named(&queue.name), "maxLength", 8));
 }
 

@@ -6,7 +6,7 @@ use crate::catalog::fixtures::{
     WAIT_TIMEOUT, broker_on, durable, wait_until_connected, wait_until_disconnected,
 };
 use crate::support::queue::name_with_owners;
-use crate::support::{Broker, Cluster, Database, Server, eventually_within};
+use crate::support::{Broker, Cluster, Database, Server, eventually_within, wait_until_formed};
 
 const PAUSE_PATH: &str = "/api/v1/system/ephemeral";
 
@@ -56,8 +56,8 @@ fn pause_is_shared_and_survives_restart() {
     first.terminate();
     second.kill();
     let (first, second) = (first.restart(), second.restart());
+    wait_until_formed(&[&first, &second]);
     for broker in [&first, &second] {
-        broker.wait_for_brokers(2);
         assert_eq!(push_status(broker), 503);
         assert_eq!(get(broker), pause_state(false, true));
     }

@@ -9,6 +9,7 @@ use crate::support::data_dir::{signal, suspend};
 use crate::support::poll::sleep;
 use crate::support::queue::name_with_owners;
 use crate::support::session::calls::Frame;
+use crate::support::wait_until_formed;
 
 fn leads_and_serves(broker: &Broker) -> bool {
     health(broker)["role"] == "leader"
@@ -53,6 +54,7 @@ fn sigterm_hands_over_before_the_drain_ends() {
 fn sigterm_fails_no_forwarded_push() {
     let pair = Pair::start();
     let third = start_as(&pair.plan, "follower");
+    wait_until_formed(&[&pair.leader, &pair.follower, &third]);
     let brokers = [&pair.follower, &third];
     std::thread::scope(|scope| {
         for (first, broker) in [0, 200].into_iter().zip(brokers) {

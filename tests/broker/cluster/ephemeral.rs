@@ -9,6 +9,7 @@ use crate::support::data_dir::{signal, suspend};
 use crate::support::pg_proxy::PgProxy;
 use crate::support::poll::sleep;
 use crate::support::queue::{Queue, name_with_owners, numbers};
+use crate::support::wait_until_formed;
 
 /// Returns the brokers, and a local and a remote queue as seen from the first.
 fn start() -> (Pair, Queue, Queue) {
@@ -202,9 +203,8 @@ fn moved_queue_starts_empty_and_stays_empty_when_it_returns() {
         queue.pop_one("group=g")
     });
     let mut parked = moved.park(pair.follower.client(), "group=g&partition=other");
-    let check = |members| {
-        pair.leader.wait_for_brokers(members);
-        pair.follower.wait_for_brokers(members);
+    let check = |members: &[&Broker]| {
+        wait_until_formed(members);
         assert_eq!(moved.settle_one(Some("g"), &old.id, "completed"), "stale");
         assert_eq!(moved.pop("group=late"), []);
         moved.push(&numbers(0..2));
@@ -212,9 +212,9 @@ fn moved_queue_starts_empty_and_stays_empty_when_it_returns() {
     };
     let third = start_as(&pair.plan, "follower");
     assert_eq!(parked.messages(), []);
-    check(3);
+    check(&[&pair.leader, &pair.follower, &third]);
     third.terminate();
-    check(2);
+    check(&[&pair.leader, &pair.follower]);
     kept.ack(Some("g"), &[valid]);
     assert!(pair.leader.sample("queen_ephemeral_wipes_total") >= 1.0);
 }
@@ -317,10 +317,10 @@ fn broker_without_a_database_learns_of_its_eviction_from_peers() {
         "follower",
     );
     let queue = third.queue_named(&name_with_owners(3, 1, 3));
-    pair.leader.wait_for_brokers(3);
+    wait_until_formed(&[&pair.leader, &pair.follower, &third]);
     queue.push(&numbers(0..1));
     drop(proxy);
-    pair.leader.wait_for_brokers(2);
+    wait_until_formed(&[&pair.leader, &pair.follower]);
     third.wait_for_brokers(2);
     pair.leader.queue_named(&queue.name).push(&numbers(1..2));
     assert_eq!(queue.pop_payloads(""), [1]);

@@ -4,6 +4,7 @@ use super::*;
 use crate::support::broker::free_port;
 use crate::support::each_builder;
 use crate::support::token::{SECRET, bearer};
+use crate::support::wait_until_formed;
 
 #[test]
 fn writes_are_visible_at_once_on_every_driver() {
@@ -107,6 +108,7 @@ fn long_poll_ends_with_its_client_or_follower() {
     wait_for_long_polls(&pair.leader, 0);
 
     let pair = Pair { follower: pair.follower.restart(), ..pair };
+    wait_until_formed(&[&pair.leader, &pair.follower]);
     let _waiting = pair.start_long_poll();
     pair.follower.kill();
     wait_for_long_polls(&pair.leader, 0);

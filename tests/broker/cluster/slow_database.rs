@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::*;
 use crate::support::eventually;
 use crate::support::link::Link;
+use crate::support::wait_until_formed;
 
 /// A link forwards at most 64 KiB in 50 ms, so this is close to its highest limit.
 const BYTES_PER_S: usize = 1_300_000;
@@ -84,6 +85,7 @@ fn large_push_commits_on_a_slow_link() {
 fn large_commit_survives_a_pause_in_reading() {
     let (pair, link) = start();
     pair.follower.terminate();
+    wait_until_formed(&[&pair.leader]);
     assert_eq!(push(&pair.leader, 1), "queued");
     link.set_rates(Some(BYTES_PER_S), None);
     let mut client = pair.leader.plain_client();

@@ -10,6 +10,7 @@ use rustls::StreamOwned;
 use super::*;
 use crate::support::Setup;
 use crate::support::tls::Certificate;
+use crate::support::wait_until_formed;
 
 #[test]
 fn requests_are_forwarded_over_tls() {
@@ -18,6 +19,7 @@ fn requests_are_forwarded_over_tls() {
         let pair = Pair::start_with(BrokerBuilder::new(setup).with_tls(&certificate));
         // TLS can be enabled one broker at a time.
         let plain = start_as(&BrokerBuilder::new(setup).on_database(&pair.database), "follower");
+        wait_until_formed(&[&pair.leader, &pair.follower, &plain]);
         let mut poll = pair.start_long_poll();
         push(&plain, &*large);
         assert!(payloads(&poll.read()) == [&*large]);

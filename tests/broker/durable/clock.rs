@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_connected};
-use crate::support::{Broker, Cluster, Database, eventually_within};
+use crate::support::{Broker, Cluster, Database, eventually_within, wait_until_formed};
 
 /// Replaces the only function through which the engine reads the server's clock.
 pub(super) fn set_database_clock(database: &Database, offset: &str) {
@@ -122,6 +122,7 @@ fn database_clock_that_is_ahead_ends_nothing_early() {
         assert_reports_hour_ahead(broker, "database", "the database's clock is");
     }
     leader.terminate();
+    wait_until_formed(&[&follower]);
     assert_deadlines_are_pending(&follower);
 
     set_database_clock(&database, "0");

@@ -8,7 +8,9 @@ use crate::durable::fixture::{
     WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_drained,
 };
 use crate::support::data_dir::DataDir;
-use crate::support::{Broker, BrokerBuilder, Database, Response, Server, eventually_within};
+use crate::support::{
+    Broker, BrokerBuilder, Database, Response, Server, eventually_within, wait_until_formed,
+};
 
 fn reports_full_disk(broker: &Broker) -> bool {
     let health = broker.plain_client().get("/health").json();
@@ -38,6 +40,7 @@ fn health_is_degraded_until_there_is_space() {
     let broker = durable_broker(&database).start();
     wait_until_connected(&broker);
     let follower = durable_broker(&database).start();
+    wait_until_formed(&[&broker, &follower]);
     wait_until_connected(&follower);
     // Unlike a push, this is not spooled and retried.
     let write = |broker: &Broker| {

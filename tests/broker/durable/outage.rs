@@ -15,7 +15,9 @@ use crate::durable::fixture::{
 };
 use crate::support::data_dir::DataDir;
 use crate::support::poll::sleep;
-use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within, unique};
+use crate::support::{
+    Broker, BrokerBuilder, Database, Server, eventually_within, unique, wait_until_formed,
+};
 
 struct Deployment {
     database: Database,
@@ -323,6 +325,7 @@ fn lease_outlasts_a_frozen_broker() {
 fn pop_maintenance_applies_to_all_brokers() {
     let (env, data_dir) = (Deployment::start_on(Server::start().database()), DataDir::empty());
     let other = broker(&env.database, &data_dir);
+    wait_until_formed(&[&env.broker, &other]);
     wait_until_drained(&other);
     let pop = format!("/api/v1/pop/queue/{}?wait=true&timeout=60000", env.queue);
     let mut waiting = other.plain_client();
@@ -441,6 +444,7 @@ fn message_over_the_default_body_limit_is_replayed() {
     let env = Deployment::start_on(Database::create());
     let data_dir = DataDir::empty();
     let follower = builder(&env.database, &data_dir).set("QUEEN_MAX_BODY_BYTES", 128 << 20).start();
+    wait_until_formed(&[&env.broker, &follower]);
     wait_until_drained(&follower);
     set_maintenance(&follower, PUSH_MAINTENANCE, true);
     let payload = "x".repeat(81 << 20);

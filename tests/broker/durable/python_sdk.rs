@@ -12,7 +12,9 @@ use crate::durable::fixture::{
     Fixture, WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_disconnected,
 };
 use crate::support::poll::sleep;
-use crate::support::{Broker, Cluster, Database, Server, eventually_within, unique};
+use crate::support::{
+    Broker, Cluster, Database, Server, eventually_within, unique, wait_until_formed,
+};
 
 fn command(python: &Path, program: &str, broker: &Broker) -> Command {
     let mut command = Command::new(python);
@@ -133,6 +135,7 @@ fn streams_are_exact_across_kills() {
     let python = python();
     let Fixture { broker: leader, database } = Fixture::start();
     let follower = durable_broker(&database).start();
+    wait_until_formed(&[&leader, &follower]);
     let mut client = follower.plain_client();
     client
         .post("/api/v1/configure", &json!({"queue": "source", "options": {"leaseTime": 2}}))

@@ -4,7 +4,7 @@ use queen_postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Sess
 use serde_json::json;
 
 use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
-use crate::support::{Server, eventually_within};
+use crate::support::{Server, eventually_within, wait_until_formed};
 
 const POP: &str = "/api/v1/pop/queue/q?batch=10&autoAck=true";
 
@@ -20,6 +20,7 @@ fn unreplicated_message_is_not_reported_as_duplicate() {
         primary.name(),
     );
     let brokers = [(); 2].map(|()| durable_broker(&primary).set("DATABASE_URL", &url).start());
+    wait_until_formed(&brokers.each_ref());
     brokers.iter().for_each(wait_until_drained);
     let mut clients = brokers.each_ref().map(|broker| broker.plain_client());
     let items = |id: &str| json!([{"queue": "q", "transactionId": id, "payload": id}]);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
 use crate::support::data_dir::{DataDir, copy};
-use crate::support::{Broker, Database, eventually_within};
+use crate::support::{Broker, Database, eventually_within, wait_until_formed};
 
 fn start(database: &Database, data_dir: &DataDir) -> Broker {
     let builder = durable_broker(database).set("RETENTION_INTERVAL", 200);
@@ -82,6 +82,7 @@ fn copied_data_directories_lose_and_duplicate_nothing() {
     let image = copy_of(&data_dir);
 
     let brokers = [start(&database, &data_dir), start(&database, &image)];
+    wait_until_formed(&brokers.each_ref());
     spool(&brokers[0], &["d"]);
     spool(&brokers[1], &["e"]);
     brokers.iter().for_each(replay);

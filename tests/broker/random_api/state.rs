@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{HANG_TIMEOUT, assert_running};
 use crate::support::poll::step;
 use crate::support::token::bearer_with;
-use crate::support::{Broker, Client, Response, encode, eventually_within};
+use crate::support::{Broker, Client, Response, encode, eventually_within, wait_until_formed};
 
 const WIDE_PARTITIONS: usize = 3_000;
 
@@ -90,14 +90,7 @@ fn call_all(
 
 /// Waits until the brokers reach each other, and creates the wide queues.
 pub(super) fn prepare(brokers: &[Broker]) {
-    let reaches_all = |broker: &Broker| {
-        let cluster = call(broker.address(), &TENANTS[0].token, "GET /api/v1/cluster", "");
-        let text = cluster.map(|response| response.text()).unwrap_or_default();
-        text.matches(r#""reachable":true"#).count() == brokers.len()
-    };
-    eventually_within(HANG_TIMEOUT, "all members are reachable", || {
-        brokers.iter().all(reaches_all)
-    });
+    wait_until_formed(&Vec::from_iter(brokers));
     for tenant in &TENANTS {
         for widen in [widen_durable, widen_ephemeral] {
             eventually_within(HANG_TIMEOUT, "a wide queue is created", || {

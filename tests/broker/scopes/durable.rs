@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
 use crate::support::token::{SECRET, bearer, bearer_with};
-use crate::support::{Broker, Client, Database, Response, eventually_within};
+use crate::support::{Broker, Client, Database, Response, eventually_within, wait_until_formed};
 
 /// Creates the data for [`CASES`]. ` => $NAME pointer` takes an id from the response.
 const SETUP: &str = r#"
@@ -161,6 +161,7 @@ fn commands_need_exactly_their_permissions() {
     first.terminate();
     let leader = start(&database);
     let follower = start(&database);
+    wait_until_formed(&[&leader, &follower]);
     assert_eq!(follower.plain_client().get("/health").json()["role"], "follower");
     let cases = CASES.trim().lines().map(|line| {
         let (needed, request) = line.split_once(" | ").unwrap();

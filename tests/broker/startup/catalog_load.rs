@@ -13,6 +13,7 @@ use crate::support::broker::free_port;
 use crate::support::queue::numbers;
 use crate::support::{
     Broker, BrokerBuilder, Client, Database, Server, eventually, eventually_within,
+    wait_until_formed,
 };
 
 /// Sends a request as soon as the listener accepts a connection.
@@ -92,7 +93,7 @@ fn concurrent_brokers_start_on_empty_database() {
         let brokers = starts.into_iter().map(|start| start.join());
         brokers.map(|broker| broker.expect("successful start")).collect()
     });
-    brokers.iter().for_each(|broker| broker.wait_for_brokers(4));
+    wait_until_formed(&Vec::from_iter(&brokers));
     let first = brokers[0].queue("together");
     declare(&first, json!({"maxLength": 7}));
     for broker in &brokers {

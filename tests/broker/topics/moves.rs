@@ -8,7 +8,9 @@ use crate::support::data_dir::{signal, suspend};
 use crate::support::link::Link;
 use crate::support::queue::name_with_owners;
 use crate::support::session::Session;
-use crate::support::{Broker, BrokerBuilder, Cluster, Database, eventually_within};
+use crate::support::{
+    Broker, BrokerBuilder, Cluster, Database, eventually_within, wait_until_formed,
+};
 
 fn start(database_url: String) -> Broker {
     let plan = BrokerBuilder::any().set("QUEEN_SHARDS", 2).set("QUEEN_DURABLE", "on");
@@ -26,13 +28,6 @@ fn subscribe(broker: &Broker, queue: &str) -> (Session, u32) {
 fn publish(broker: &Broker, queue: &str, payload: &str) {
     let body = json!({"queue": queue, "publish": true, "messages": [{"payload": payload}]});
     broker.plain_client().post("/api/v1/ephemeral/push", &body).expect(201);
-}
-
-#[track_caller]
-fn wait_until_settled(broker: &Broker) {
-    eventually_within(WAIT_TIMEOUT, "the placement settles", || {
-        broker.output().contains("all members have adopted the placement")
-    });
 }
 
 #[test]
@@ -58,7 +53,7 @@ fn gap_follows_a_publish_to_the_old_owner() {
     link.set_blocked(false);
     on_moved.expect_gap(moved_subscription);
 
-    wait_until_settled(&old_owner);
+    wait_until_formed(&[&old_owner, &new_owner]);
     publish(&old_owner, &kept, "received");
     assert_eq!(on_kept.payloads(kept_subscription, 1), ["received"]);
     on_kept.assert_idle();

@@ -11,6 +11,7 @@ use crate::support::session::calls::Frame;
 use crate::support::session::topics::Event;
 use crate::support::{
     Broker, BrokerBuilder, Database, Queue, Session, Setup, eventually, shared, unique,
+    wait_until_formed,
 };
 
 scenarios! {
@@ -290,7 +291,7 @@ fn move_is_a_gap() {
         }
     };
     let second = join(&database);
-    [&first, &second].iter().for_each(|broker| broker.wait_for_brokers(2));
+    wait_until_formed(&[&first, &second]);
     assert_gap_and_resumption("joined");
     second.terminate();
     first.wait_for_brokers(1);

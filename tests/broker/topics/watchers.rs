@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::scenarios::*;
 use crate::support::queue::name_with_owners;
 use crate::support::session::topics::Event;
-use crate::support::{Broker, Database, Queue, Session, eventually};
+use crate::support::{Broker, Database, Queue, Session, eventually, wait_until_formed};
 
 scenarios! {
     watcher_gets_each_join_and_leave,
@@ -128,7 +128,7 @@ fn watcher_follows_a_move_and_the_loss_of_a_broker() {
     watcher.wait_for(&[0]);
 
     let second = join(&database);
-    [&first, &second].iter().for_each(|broker| broker.wait_for_brokers(2));
+    wait_until_formed(&[&first, &second]);
     staying.ping();
     let _lost = subscriber(&second, queue, 1);
     watcher.wait_for(&[0, 1]);

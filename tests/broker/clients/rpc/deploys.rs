@@ -18,7 +18,7 @@ use crate::support::broker::free_port;
 use crate::support::data_dir::suspend;
 use crate::support::poll::sleep;
 use crate::support::queue::name_with_owners;
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, wait_until_formed};
 
 const CALL_TIMEOUT_MS: u64 = 20_000;
 /// Calls in progress per library client. There are several for each handler, so requests queue up.
@@ -369,7 +369,7 @@ fn calls_to_a_failed_owner_say_whether_they_may_have_run() {
         tags
     });
     killed.kill();
-    eventually("the owner is evicted", || first.cluster_brokers().len() == 2);
+    wait_until_formed(&[&first, &frozen]);
     for ((client, queue), tags) in clients.iter_mut().zip(&before) {
         client.run("release", "", ());
         assert_eq!(client.wait(tags[0]), "block");

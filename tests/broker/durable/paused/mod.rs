@@ -11,7 +11,9 @@ use std::thread;
 use serde_json::{Value, json};
 
 use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
-use crate::support::{Broker, Client, Database, PgProxy, Response, eventually_within};
+use crate::support::{
+    Broker, Client, Database, PgProxy, Response, eventually_within, wait_until_formed,
+};
 
 /// A commit is Bind, Execute and Sync, followed by a response of four messages.
 const COMMIT_STEPS: Range<u64> = 0..7;
@@ -57,7 +59,9 @@ impl Node {
 impl Pair {
     fn start() -> Pair {
         let database = Database::create();
-        Pair { leader: Node::start(&database), follower: Node::start(&database), database }
+        let (leader, follower) = (Node::start(&database), Node::start(&database));
+        wait_until_formed(&[&leader.broker, &follower.broker]);
+        Pair { leader, follower, database }
     }
 
     /// Connects to the current leader.

@@ -26,7 +26,10 @@ fn full_queue_rejects_calls(service: &Service<'_>) {
         worker.echo();
         assert_eq!(caller.outcome(id).kind, REPLY);
     }
-    caller.call_all([100, 60, 40].map(of_size));
+    // A reply can reach the caller before the queue's shard has freed the slot.
+    caller.call(of_size(100));
+    worker.next_call();
+    caller.call_all([60, 40].map(of_size));
     service.wait_for_backlog(2);
 }
 

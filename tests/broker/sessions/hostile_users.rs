@@ -231,7 +231,9 @@ fn users_leave_queues_and_their_capacity_to_programs() {
     page.expect_error(429, "user_limit_exceeded", subscribe_frame("more"));
     let call = Frame::call("more", 1).with_flags(WAIT);
     page.request(call.clone()).expect_failure(429, "user_limit_exceeded");
-    backend(&broker).subscribe("more", json!({}));
+    // The name exists only while it has a member.
+    let mut program = backend(&broker);
+    program.subscribe("more", json!({}));
     page.subscribe("more", json!({}));
     let calls = page.call_all(vec![call; 6]);
     page.outcome(calls[5]).expect_failure(429, "overloaded");

@@ -283,6 +283,11 @@ fn move_is_a_gap() {
         for subscriber in &mut subscribers {
             assert_eq!(subscriber.read(), GAP, "{step}");
         }
+        // A gap can precede the registration with the new owner.
+        let members = format!("/api/v1/ephemeral/queues/{}/members", queue.name);
+        eventually("the new owner lists both subscribers", || {
+            queue.get(&members).json()["members"][1].is_object()
+        });
         publish(&queue, &[step]);
         for subscriber in &mut subscribers {
             subscriber.add_credit(1);

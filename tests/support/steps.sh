@@ -4,10 +4,12 @@ set -euo pipefail
 source tuning/prerequisites.sh
 
 log=$(mktemp)
+# For each failed step: its name, its failed tests, and the commands that rerun them.
 failed_steps=()
 skips=()
 durations=()
 forked_names=()
+forked_commands=()
 forked_pids=()
 trap 'rm -f "$log" "$log".*; jobs -pr | xargs -r kill' EXIT
 # Most tests spend their time waiting for a broker.
@@ -19,7 +21,7 @@ export no_proxy=127.0.0.1,localhost${no_proxy:+,$no_proxy}
 export NO_PROXY=$no_proxy
 
 require_rust
-cargo_test=(cargo test --workspace --no-fail-fast --locked)
+cargo_test=(bash tests/support/cargo_test.sh)
 debug_broker=$target_dir/debug/queen
 export QUEEN_TEST_FULL=1
 # tests/all.sh runs these modules with one driver and shard count, and tests/extended.sh with each.
@@ -50,7 +52,7 @@ ignored_tests() {
   local names excluded=("child process" "${missing[@]}")
   names=$("${cargo_test[@]}" --quiet "$@" -- --list --ignored | sed -n 's/: test$//p') && [ -n "$names" ] || return 1
   # The listing has no reasons. The harness prints them when it is asked to run these tests, and does not.
-  xargs "${cargo_test[@]}" "$@" -- --exact --color=never <<<"$names" 2>/dev/null |
+  xargs "${cargo_test[@]}" "$@" -- --exact --color=never <<<"$names" |
     sed -n 's/^test \([^ ]*\) .* ignored, /\1 /p' | grep -vE " ($(IFS='|' && echo "${excluded[*]}"))(,|$)"
 }
 
@@ -113,11 +115,30 @@ install_test_programs() {
   provide postgresql_before_17 "a restore with newer tools" has_postgresql_before_17
 }
 
+# record_failure NAME COMMAND OUTPUT_FILE
+record_failure() {
+  local details
+  if ! details=$(grep -aE '^(failed test|rerun with): ' "$3"); then
+    # These formats are those of Rust's test harness and of pytest.
+    details=$(
+      sed -En 's/^(test ([^ ]+) \.\.\. FAILED|FAILED ([^ ]+::[^ ]+).*)$/failed test: \2\3/p' "$3" | sort -u
+      echo "rerun with: $2"
+    )
+  fi
+  failed_steps+=("$1"$'\n'"$details")
+}
+
+# Prints a command so that it can be pasted into a shell. A function runs only as part of its script.
+quote_command() {
+  if [ "$(type -t "$1")" = function ]; then echo "bash tests/${0##*/}"; else printf '%q ' "$@"; fi
+}
+
 # step NAME COMMAND...: a failure is recorded, and later steps still run.
 step() {
   local start_s=$SECONDS
   say "[$SECONDS s] $1"
-  "${@:2}" 2>&1 | tee -a "$log" || failed_steps+=("$1")
+  "${@:2}" 2>&1 | tee "$log.step" || record_failure "$1" "$(quote_command "${@:2}")" "$log.step"
+  cat "$log.step" >>"$log"
   durations+=("$(printf '%5d s  %s' $((SECONDS - start_s)) "$1")")
 }
 
@@ -126,18 +147,18 @@ step() {
 fork_step() {
   say "[$SECONDS s] $1, in the background"
   forked_names+=("$1")
+  forked_commands+=("$(quote_command "${@:2}")")
   "${@:2}" >"$log.${#forked_names[@]}" 2>&1 &
   forked_pids+=($!)
 }
 
 # Waits for the running step that was forked last.
 join_step() {
-  local status=0 start_s=$SECONDS name=${forked_names[-1]}
+  local start_s=$SECONDS name=${forked_names[-1]} output=$log.${#forked_names[@]}
   say "[$SECONDS s] waiting for $name"
-  wait "${forked_pids[-1]}" || status=$?
-  tee -a "$log" <"$log.${#forked_names[@]}"
-  unset 'forked_names[-1]' 'forked_pids[-1]'
-  [ "$status" -eq 0 ] || failed_steps+=("$name")
+  wait "${forked_pids[-1]}" || record_failure "$name" "${forked_commands[-1]}" "$output"
+  tee -a "$log" <"$output"
+  unset 'forked_names[-1]' 'forked_commands[-1]' 'forked_pids[-1]'
   durations+=("$(printf '%5d s  %s' $((SECONDS - start_s)) "waiting for $name")")
 }
 
@@ -155,7 +176,7 @@ repeat_failures() {
        lines-- > 0 { print substr($0, 1, 300) }' "$log"
 }
 
-# Prints the totals. Succeeds only if tests ran, every step passed and, in CI, nothing was skipped.
+# Prints the failures and the totals. Succeeds only if tests ran, every step passed and, in CI, nothing was skipped.
 summarize() {
   local name passed failed
   say "duration of each step:"

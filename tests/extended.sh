@@ -1,31 +1,25 @@
 #!/usr/bin/env bash
-# Runs the slow checks: clippy, the tests that tests/all.sh leaves out, long fault runs, the dashboard,
-# load balancers and the instruction budget.
-# Installs the tools that they need, such as wrk, k6, Chromium, HAProxy, nginx and valgrind.
+# Runs the slow checks: clippy, the tests and seeds that tests/all.sh leaves out, long fault runs, and
+# the instruction budget. Installs the tools that they need, such as wrk, k6 and valgrind.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh
 install_test_programs
 require_programs git
 cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
-glommio=(--features queen-broker/glommio)
 
-# Prints each linked package of another project, with its features.
-features() {
-  cargo tree --workspace --locked --edges normal,dev,no-proc-macro --prefix none --format '{p} [{f}]' "$@" |
-    sed '/^queen-/d; s/ (\*)$//' | sort -u
+# The simulations that run more seeds than in tests/all.sh.
+seeded_tests=(exclusion:: messaging:: consistent_history matches_model come_and_go)
+
+test_slow() {
+  ignored_tests --test broker | grep ' slow' | grep -v '^random_api::' |
+    QUEEN_TEST_BROKER=$target_dir/release/queen run_tests --test broker
 }
 
-# Fails if glommio adds a feature to a shared package, because most of the workspace would then be
-# linted twice. To fix that, enable the feature in tests/support/Cargo.toml.
-check_shared_features() {
-  ! comm -23 <(features) <(features "${glommio[@]}") | grep .
-}
-
-# Runs the black-box tests that tests/all.sh skips, or runs with only one setup.
-test_release_broker() {
-  { ignored_tests --test broker | grep ' slow' && tests_in_modules "${matrix_tests[*]}" --test broker; } |
-    grep -v '^random_api::' | QUEEN_TEST_BROKER=$target_dir/release/queen run_tests --test broker
+# tests/all.sh has run these on io_uring, and `test_slow` runs the slow ones in every setup.
+test_on_epoll() {
+  tests_in_modules "${matrix_tests[*]}" --test broker | grep -v ' slow' |
+    QUEEN_TEST_IO=epoll QUEEN_TEST_BROKER=$target_dir/release/queen run_tests --test broker
 }
 
 required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
@@ -33,8 +27,6 @@ required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
 fork_step "release build" chrt --idle 0 cargo build --release --locked --bin queen
 
 step "clippy" cargo clippy --workspace --all-targets --test history --test scripts --locked -- -D warnings
-step "same dependency features with glommio" check_shared_features
-step "clippy with glommio" cargo clippy --workspace --locked "${glommio[@]}" --lib --test broker -- -D warnings
 step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 step "examples in doc comments" "${cargo_test[@]}" --doc
 
@@ -50,32 +42,16 @@ step "alert rules and Grafana queries" bash tests/support/promtool.sh
 join_step
 
 step "queues and jobs of the libraries" bash tests/clients/queues/run.sh
-step "dashboard" bash tests/clients/dashboard.sh
-step "JavaScript library in Chromium" bash tests/clients/browser.sh
-fork_step "shop example" bash tests/clients/shop.sh
 step "installing wrk and k6" bash loadtest/run.sh --install
 step "wrk and k6 scripts" "${cargo_test[@]}" --test scripts
+step "slow unit tests" "${cargo_test[@]}" --lib -- --ignored
+step "simulations with all seeds" "${cargo_test[@]}" --test simulation -- "${seeded_tests[@]}"
 join_step
 
-port=26632
-cluster=(env TMPDIR="$(fast_temp_dir)" bash tuning/cluster.sh --broker "$debug_broker" --port "$port")
-for proxy in haproxy nginx; do
-  step "cluster behind $proxy" "${cluster[@]}" --proxy "$proxy" -- python3 tests/clients/load_balancer.py
-  step "limits of $proxy" python3 tests/clients/proxy_limits.py "$proxy"
-done
-step "deploys through HAProxy" env QUEEN_TEST_HAPROXY="$(PATH=$PATH:/usr/sbin command -v haproxy)" \
-  "${cargo_test[@]}" --test broker deploys_lose_no_calls -- --ignored
-step "k6 through HAProxy" "${cluster[@]}" -- bash loadtest/run.sh k6 request_reply --tiny --url "http://127.0.0.1:$port"
-fork_step "Rust SDK through HAProxy" "${cluster[@]}" -- env QUEEN_LIVE_URL="http://127.0.0.1:$port" bash tests/clients/rust-live.sh
-step "slow unit tests" chrt --idle 0 "${cargo_test[@]}" --lib -- --ignored
-step "simulations" chrt --idle 0 "${cargo_test[@]}" --test simulation
-join_step
-
-join_step
-fork_step "hostile clients in 256 MiB" tests/clients/.venv/bin/python -B tests/hostile/check.py \
-  "$target_dir/release/queen" --memory-mib 256 --tls off --seconds 2
-is_missing postgresql || step "slow tests and all setups, on the release broker" test_release_broker
-join_step
+if ! is_missing postgresql; then
+  step "slow tests, on the release broker" test_slow
+  step "epoll with each shard count, on the release broker" test_on_epoll
+fi
 # Nothing else may run, because load raises the counts by up to 3%.
 step "instruction budget" bash bench/instructions/run.sh
 summarize

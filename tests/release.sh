@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the checks that only a release needs: the packages, Schemathesis, hostile clients, every comparison
-# with NATS and Redis at a tiny size, network faults, upgrades, and the tests on glommio.
+# Runs the checks that only a release needs: the packages, Schemathesis, hostile clients, browsers, load
+# balancers, every comparison with NATS and Redis at a tiny size, network faults, upgrades, and glommio.
 #
 #   bash tests/release.sh [OLD_BROKER OLD_SOURCES]
 #
@@ -13,7 +13,25 @@ source tests/support/steps.sh
 require_postgresql
 require_programs git python3 openssl
 install_test_programs
+cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
 glommio=(--features queen-broker/glommio)
+
+# Prints each linked package of another project, with its features.
+features() {
+  cargo tree --workspace --locked --edges normal,dev,no-proc-macro --prefix none --format '{p} [{f}]' "$@" |
+    sed '/^queen-/d; s/ (\*)$//' | sort -u
+}
+
+# Fails if glommio adds a feature to a shared package, because most of the workspace would then be
+# linted twice. To fix that, enable the feature in tests/support/Cargo.toml.
+check_shared_features() {
+  ! comm -23 <(features) <(features "${glommio[@]}") | grep .
+}
+
+test_every_setup() {
+  tests_in_modules "${matrix_tests[*]}" --test broker | grep -v ' slow' |
+    QUEEN_TEST_BROKER=$target_dir/release/queen run_tests --test broker
+}
 
 test_on_glommio() {
   tests_in_modules '.*(network|ephemeral|server|sessions)::' "${glommio[@]}" --test broker |
@@ -23,7 +41,24 @@ test_on_glommio() {
 required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
 step "release artifacts" bash tests/package.sh
 step "Schemathesis" bash tests/support/schemathesis.sh
+step "dashboard" bash tests/clients/dashboard.sh
+step "JavaScript library in Chromium" bash tests/clients/browser.sh
+step "shop example" bash tests/clients/shop.sh
+
+port=26632
+cluster=(env TMPDIR="$(fast_temp_dir)" bash tuning/cluster.sh --broker "$debug_broker" --port "$port")
+for proxy in haproxy nginx; do
+  step "cluster behind $proxy" "${cluster[@]}" --proxy "$proxy" -- python3 tests/clients/load_balancer.py
+  step "limits of $proxy" python3 tests/clients/proxy_limits.py "$proxy"
+done
+step "deploys through HAProxy" env QUEEN_TEST_HAPROXY="$(PATH=$PATH:/usr/sbin command -v haproxy)" \
+  "${cargo_test[@]}" --test broker deploys_lose_no_calls -- --ignored
+step "installing wrk and k6" bash loadtest/run.sh --install
+step "k6 through HAProxy" "${cluster[@]}" -- bash loadtest/run.sh k6 request_reply --tiny --url "http://127.0.0.1:$port"
+step "Rust SDK through HAProxy" "${cluster[@]}" -- env QUEEN_LIVE_URL="http://127.0.0.1:$port" bash tests/clients/rust-live.sh
+
 required_step "release build" cargo build --release --locked --bin queen
+step "every setup, on the release broker" test_every_setup
 step "hostile clients" tests/clients/.venv/bin/python -B tests/hostile/check.py "$target_dir/release/queen" --seconds 5
 step "comparison with NATS and Redis" bash bench/compare/run.sh --tiny --broker "$debug_broker" \
   --data-dir "$(fast_temp_dir)" --out "$target_dir/bench-smoke"
@@ -39,6 +74,8 @@ if [ -n "$old_broker" ]; then
     --old-broker "$old_broker" --old-sources "$old_sources"
 fi
 
+step "same dependency features with glommio" check_shared_features
+step "clippy with glommio" cargo clippy --workspace --locked "${glommio[@]}" --lib --test broker -- -D warnings
 # This replaces the debug broker.
 step "building with glommio" "${cargo_test[@]}" "${glommio[@]}" --test broker --test http_conformance --no-run
 if [ "$(ulimit -l)" = unlimited ] || [ "$(ulimit -l)" -ge 512 ]; then

@@ -39,7 +39,8 @@ fn env_number(variable: &str) -> Option<u64> {
     Some(text.parse().expect("a number of seeds, or a seed"))
 }
 
-/// The number of seeds to run, unless a variable sets it.
+/// The number of seeds to run, unless a variable sets it. A test that calls this must match
+/// `seeded_tests` in `tests/extended.sh`.
 fn default_seeds(full: u64) -> u64 {
     if std::env::var_os("QUEEN_TEST_FULL").is_some() { full } else { full.div_ceil(10) }
 }

@@ -24,7 +24,7 @@ require_rust
 cargo_test=(bash tests/support/cargo_test.sh)
 debug_broker=$target_dir/debug/queen
 export QUEEN_TEST_FULL=1
-# tests/all.sh runs these modules with one driver and shard count, and tests/extended.sh with each.
+# tests/all.sh runs these modules with one driver and shard count, and the other scripts with the rest.
 matrix_tests=(ephemeral:: server:: sessions::{frames,subscriptions}:: clients::{buffered_push,lifecycle,request_reply,scripts}::)
 
 # skip WHAT REASON: lists it in the summary. In CI, the script also fails.

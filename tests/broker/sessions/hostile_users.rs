@@ -16,8 +16,12 @@ fn small_broker() -> BrokerBuilder {
     without_rate().set("QUEEN_MEMORY_BYTES", 256 * MIB)
 }
 
+fn attacker(broker: &Broker, number: usize) -> Session {
+    user(broker, &format!("mallory{number}"))
+}
+
 fn attackers(broker: &Broker) -> Vec<Session> {
-    (0..ACCOUNTS).map(|number| user(broker, &format!("mallory{number}"))).collect()
+    (0..ACCOUNTS).map(|number| attacker(broker, number)).collect()
 }
 
 /// Calls the worker of `files` with `request_bytes`, which replies with `reply_bytes`.
@@ -56,13 +60,18 @@ fn every_kind_of_input_pauses_a_user_that_is_over_its_rate() {
         data(Frame::credit(1, 1)).repeat(2_000),
         raw_frame(BINARY, Frame::call("a", 1).with_timeout_ms(0).encode().repeat(2_000)),
     ];
-    let mut sessions = attackers(&broker);
-    sessions.truncate(floods.len());
+    let mut sessions = Vec::from_iter((0..floods.len()).map(|number| attacker(&broker, number)));
     for (session, flood) in sessions.iter_mut().zip(&floods) {
         session.send_raw(&[&flood[..], &data(Frame::publish("done", 1))].concat());
     }
-    // After three seconds, the broker sends a ping frame to show that it is alive.
-    assert!(sessions[0].read_message().unwrap().is_some_and(|message| message.is_text()));
+    // After three seconds, the broker sends a ping frame to show that it is alive. A ping of
+    // RFC 6455 comes first if the session was idle for a second before its flood.
+    let mut message = None;
+    eventually("the broker sends a message", || {
+        message = sessions[0].read_message().unwrap();
+        message.is_some()
+    });
+    assert!(message.as_ref().is_some_and(|message| message.is_text()), "{message:?}");
     observer.ping();
     assert!(!observer.has_data(|_| true), "a flood has been read to its end");
     user(&broker, "ada").publish("done", 1);

@@ -343,7 +343,7 @@ impl Client {
 }
 
 /// Repeats a read that was interrupted. The kernel never restarts one on a socket with a timeout.
-fn uninterrupted(mut read: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
+pub fn uninterrupted(mut read: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
     loop {
         match read() {
             Err(err) if err.kind() == io::ErrorKind::Interrupted => {}

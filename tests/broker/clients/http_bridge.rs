@@ -15,6 +15,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use super::cli::Shell;
+use crate::support::client::uninterrupted;
 use crate::support::data_dir::{signal, signal_and_settle, suspend};
 use crate::support::session::calls::Frame;
 use crate::support::tls::Certificate;
@@ -51,7 +52,7 @@ impl Received {
 
     fn wait_until_closed(&self) {
         self.socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let result = (&self.socket).read(&mut [0]).map_err(|error| error.kind());
+        let result = uninterrupted(|| (&self.socket).read(&mut [0])).map_err(|error| error.kind());
         assert!(matches!(result, Ok(0) | Err(ErrorKind::ConnectionReset)), "{result:?}");
     }
 }

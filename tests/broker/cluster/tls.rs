@@ -9,6 +9,7 @@ use rustls::StreamOwned;
 
 use super::*;
 use crate::support::Setup;
+use crate::support::client::uninterrupted;
 use crate::support::tls::Certificate;
 use crate::support::wait_until_formed;
 
@@ -35,7 +36,7 @@ fn intercept(socket: TcpStream, target: SocketAddr, tls: &ServerTls) -> Option<b
         TcpStream::connect(target).ok()?,
     );
     let mut buffer = [0; 1024];
-    let count = dialer.read(&mut buffer).ok()?;
+    let count = uninterrupted(|| dialer.read(&mut buffer)).ok()?;
     listener.write_all(&buffer[..count]).ok()?;
     let count = listener.read(&mut buffer).ok()?;
     dialer.write_all(&buffer[..count]).ok()?;

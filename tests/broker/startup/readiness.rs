@@ -4,6 +4,7 @@ use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 
 use crate::catalog::fixtures::{WAIT_TIMEOUT, broker_on, embedded_broker, wait_until_disconnected};
+use crate::support::client::uninterrupted;
 use crate::support::data_dir::DataDir;
 use crate::support::token::SECRET;
 use crate::support::{Broker, BrokerBuilder, Server, eventually_within};
@@ -44,7 +45,7 @@ fn startup_is_reported_to_systemd_and_briefly_to_the_log() {
     systemd.set_read_timeout(Some(4 * WAIT_TIMEOUT)).expect("set timeout");
     let receive = || {
         let mut buffer = [0; 256];
-        let length = systemd.recv(&mut buffer).expect("a notification");
+        let length = uninterrupted(|| systemd.recv(&mut buffer)).expect("a notification");
         String::from_utf8_lossy(&buffer[..length]).into_owned()
     };
     let broker = embedded_broker(&data_dir)

@@ -5,11 +5,13 @@
 //! and the text in `raw` replaces the payload.
 
 use std::collections::VecDeque;
+use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 
 use tungstenite::{Message, WebSocket};
 
 use super::*;
+use crate::support::client::uninterrupted;
 
 pub(super) const MAX_MESSAGE_BYTES: usize = 200_000;
 pub(super) const JSON: u8 = 1;
@@ -77,6 +79,26 @@ pub(super) fn each_fake(test: impl Fn(&FakeBroker, &mut Driver) + Sync) {
     });
 }
 
+/// A connection whose reads do not fail when a signal, such as `SIGCHLD`, interrupts them.
+#[derive(Debug)]
+pub(super) struct UninterruptedStream(TcpStream);
+
+impl Read for UninterruptedStream {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        uninterrupted(|| self.0.read(buffer))
+    }
+}
+
+impl Write for UninterruptedStream {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 pub(super) struct FakeBroker {
     listener: TcpListener,
     pub(super) url: String,
@@ -89,7 +111,7 @@ impl FakeBroker {
         FakeBroker { url: format!("http://{}", listener.local_addr().unwrap()), listener }
     }
 
-    pub(super) fn accept_connection(&self) -> TcpStream {
+    pub(super) fn accept_connection(&self) -> UninterruptedStream {
         let mut accepted = None;
         eventually_within(DEADLINE, "the client connects", || {
             accepted = self.listener.accept().ok();
@@ -98,7 +120,7 @@ impl FakeBroker {
         let (stream, _) = accepted.unwrap();
         stream.set_read_timeout(Some(DEADLINE)).unwrap();
         stream.set_nodelay(true).unwrap();
-        stream
+        UninterruptedStream(stream)
     }
 
     /// Returns a session and its `connect` frame, which has no result yet.
@@ -119,7 +141,7 @@ impl FakeBroker {
 }
 
 pub(super) struct FakeSession {
-    pub(super) socket: WebSocket<TcpStream>,
+    pub(super) socket: WebSocket<UninterruptedStream>,
     /// The unread frames of the last WebSocket message.
     frames: VecDeque<Value>,
     pub(super) messages: usize,
@@ -173,7 +195,13 @@ impl FakeSession {
     }
 
     fn read_message(&mut self) -> Option<()> {
-        let message = self.socket.read().ok().filter(|message| !message.is_close())?;
+        let message = match self.socket.read() {
+            Ok(message) if !message.is_close() => message,
+            end => {
+                eprintln!("the session ended after {} messages: {end:?}", self.messages);
+                return None;
+            }
+        };
         assert!(message.len() <= MAX_MESSAGE_BYTES, "{} bytes", message.len());
         match message {
             Message::Text(text) => {

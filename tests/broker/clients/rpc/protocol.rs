@@ -20,8 +20,11 @@ fn calls_share_messages_within_the_limits() {
         // The last ten need several messages together.
         let lengths = (0..1210).map(|index| if index < 1200 { 1 } else { MAX_MESSAGE_BYTES / 3 });
         let payloads = Vec::from_iter(lengths.map(|length| "x".repeat(length)));
-        let oversized = client.start(command("request", "q", "x".repeat(MAX_MESSAGE_BYTES)));
-        let tags = client.start_all(payloads.iter().map(|data| command("request", "q", data)));
+        let mut requests = vec![command("request", "q", "x".repeat(MAX_MESSAGE_BYTES))];
+        requests.extend(payloads.iter().map(|data| command("request", "q", data)));
+        // Together, because the client's timeout for connecting starts with the first request.
+        let mut tags = client.start_all(requests);
+        let oversized = tags.remove(0);
         let (mut session, connect) = fake.accept();
         assert_eq!([&connect["tenant"], &connect["version"]], [&json!("acme"), &json!(2)]);
         for _ in &tags {

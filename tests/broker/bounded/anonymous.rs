@@ -9,6 +9,7 @@ use queen_auth::{Algorithm, sign_token};
 use queen_types::limits::DRAIN_WRITE_MS;
 use serde_json::json;
 
+use crate::support::poll::step;
 use crate::support::session::calls::Frame;
 use crate::support::session::{End, VERSION, raw_frame};
 use crate::support::setup::in_parallel;
@@ -60,14 +61,21 @@ fn never_read(client: Client, target: &str, count: usize) -> Client {
 }
 
 /// Waits until the broker serves no requests other than those of this function.
-fn wait_until_stalled(broker: &Broker) {
-    let (mut previous, mut repeats) = (0.0, 0);
-    eventually("the writes have stalled", || {
-        let requests = sample(broker, "queen_requests_total");
-        repeats = if requests == previous + 1.0 { repeats + 1 } else { 0 };
-        previous = requests;
-        repeats == 3
-    });
+///
+/// Filling the sockets takes seconds of CPU time, so the wait is limited by the number of requests
+/// that were `sent`, not by a deadline.
+fn wait_until_stalled(broker: &Broker, sent: usize) {
+    let requests = || sample(broker, "queen_requests_total") as usize;
+    let (mut previous, mut served, mut repeats) = (requests(), 0, 0);
+    while repeats < 3 {
+        step();
+        let current = requests();
+        let others = current.checked_sub(previous + 1).expect("each scrape is counted");
+        served += others;
+        assert!(served <= sent, "{served} requests were served, but only {sent} were sent");
+        repeats = if others == 0 { repeats + 1 } else { 0 };
+        previous = current;
+    }
 }
 
 #[test]
@@ -77,7 +85,7 @@ fn unread_scrapes_affect_neither_calls_nor_scrapes_nor_shutdown() {
         let builder = builder.set("QUEEN_EPHEMERAL_REQUIRE_GRANT", "off");
         let broker = builder.set("QUEEN_TENANCY_HEADER", tenancy).start();
         let _unread = [(); 80].map(|()| never_read(broker.plain_client(), METRICS, 30));
-        wait_until_stalled(&broker);
+        wait_until_stalled(&broker, 80 * 30);
 
         let tenant = "00000000-0000-0000-0000-000000000001";
         let session =
@@ -108,7 +116,7 @@ fn unread_responses_for_unusable_tokens_use_no_response_budget() {
         assert!(matches!(client.get(QUEUES).status, 401 | 403));
         never_read(client, "/dashboard/api.js", 400)
     });
-    wait_until_stalled(&broker);
+    wait_until_stalled(&broker, 2 * 400);
     assert_eq!(sample(&broker, r#"queen_buffer_bytes{budget="responses"}"#), 0.0);
 }
 

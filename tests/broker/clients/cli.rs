@@ -11,6 +11,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::startup::embedded::with_fsync_cluster;
 use crate::support::data_dir::{DataDir, signal};
 use crate::support::session::calls::ERROR;
 use crate::support::session::calls::Frame;
@@ -415,7 +416,8 @@ fn request_reports_a_failed_handler() {
 /// From a running embedded database to a stopped one, and from there to an external one.
 #[test]
 fn backup_round_trip() {
-    let (source, copy, external) = (DataDir::empty(), DataDir::empty(), Database::create());
+    let source = with_fsync_cluster(DataDir::in_memory("data"));
+    let (copy, external) = (DataDir::in_memory("data"), Database::create());
     let embedded =
         |dir: &DataDir| Shell(vec![("QUEEN_DATA_DIR", dir.data().display().to_string())]);
     let [first, second] =

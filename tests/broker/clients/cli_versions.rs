@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::cli::{Shell, on_database};
 use crate::catalog::fixtures::embedded_broker;
+use crate::startup::embedded::start_with_initdb;
 use crate::support::Database;
 use crate::support::data_dir::{DataDir, installations, note, write_script};
 use queen_postgres::find_installations;
@@ -78,12 +79,12 @@ fn major_upgrade_keeps_data() {
     }
     let data_dir = DataDir::in_memory("data");
     let [old_bin, new_bin] = [old, new].map(|each| each.dir().display().to_string());
-    let broker = |bin: &str| embedded_broker(&data_dir).set("QUEEN_PG_BIN", bin).start();
+    let broker = |bin: &str| embedded_broker(&data_dir).set("QUEEN_PG_BIN", bin);
     let shell = |bin: &str| {
         let data = data_dir.data().display().to_string();
         Shell(vec![("QUEEN_DATA_DIR", data), ("QUEEN_PG_BIN", bin.to_owned())])
     };
-    let before = broker(&old_bin);
+    let before = start_with_initdb(&broker(&old_bin));
     Shell::at(&before).run(&[
         ("push q < 1\n2", 0, ""),
         ("pop q", 0, "1"),
@@ -100,7 +101,7 @@ fn major_upgrade_keeps_data() {
 
     let version = fs::read_to_string(data_dir.cluster().join("PG_VERSION")).unwrap();
     assert_eq!(version.trim(), new.version().to_string());
-    let after = broker(&new_bin);
+    let after = broker(&new_bin).start();
     Shell::at(&after).run(&[
         ("pop q", 0, "2"),
         ("kv get n k", 0, "3"),

@@ -27,6 +27,18 @@ pub(crate) fn with_fsync_cluster(data_dir: DataDir) -> DataDir {
     data_dir
 }
 
+/// Starts a broker that must create its cluster first, which `start` does not allow time for. Tests
+/// that can use any cluster copy the template instead.
+#[track_caller]
+pub(crate) fn start_with_initdb(builder: &BrokerBuilder) -> Broker {
+    let broker = builder.spawn();
+    eventually_within(INITDB_TIMEOUT, "the broker comes up", || {
+        assert!(broker.is_running(), "{}", broker.output());
+        broker.is_healthy()
+    });
+    broker
+}
+
 fn data_dir() -> DataDir {
     with_fsync_cluster(DataDir::in_memory("data"))
 }
@@ -48,11 +60,7 @@ fn assert_stops(broker: &Broker, data_dir: &DataDir) {
 #[test]
 fn first_start_creates_cluster_and_logs_progress() {
     let data_dir = DataDir::in_memory("a folder with spaces/and one more");
-    let broker = embedded_broker(&data_dir).spawn();
-    eventually_within(INITDB_TIMEOUT, "the broker comes up", || {
-        assert!(broker.is_running(), "{}", broker.output());
-        broker.is_healthy()
-    });
+    let broker = start_with_initdb(&embedded_broker(&data_dir));
     wait_until_connected(&broker);
     for step in ["creating an embedded PostgreSQL", "starting PostgreSQL"] {
         broker.wait_for_log(step);

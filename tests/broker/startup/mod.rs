@@ -1,7 +1,7 @@
 //! Starting a broker on embedded or external PostgreSQL.
 
 mod catalog_load;
-mod embedded;
+pub(crate) mod embedded;
 mod interrupted;
 mod passwords;
 mod readiness;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::embedded::with_fsync_cluster;
+use super::embedded::{start_with_initdb, with_fsync_cluster};
 use crate::catalog::fixtures::{
     broker_on, declare, embedded_broker, has_option, wait_until_connected,
 };
@@ -72,7 +72,7 @@ fn user_without_a_name_needs_only_nss_wrapper() {
     assert_eq!(failure.status.and_then(|status| status.code()), Some(73), "{failure:?}");
     assert!(failure.output.contains("libnss-wrapper"), "{failure:?}");
 
-    let broker = builder.start();
+    let broker = start_with_initdb(&builder);
     wait_until_connected(&broker);
     declare(&broker.queue("ordinary"), json!({}));
     broker.terminate();

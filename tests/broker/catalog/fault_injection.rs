@@ -14,6 +14,7 @@ use crate::catalog::fixtures::{
 use crate::catalog::traffic::with_traffic;
 use crate::support::data_dir::{signal, suspend_idle_backend};
 use crate::support::poll::step;
+use crate::support::queue::unique;
 use crate::support::setup::in_parallel;
 use crate::support::{Broker, Database, Queue, Server, eventually_within};
 
@@ -236,7 +237,11 @@ fn slow_failing_trigger_does_not_stall_requests() {
     let names: Vec<&str> = ["refused", "taken"].repeat(40);
     fixture.inject(|_| {
         in_parallel(&names, |name| {
-            let response = configure(&fixture.broker.queue(name), json!({}));
+            // Pooled connections are probed one at a time, which would spread out the requests.
+            let mut client = fixture.broker.plain_client();
+            let body = json!({"queue": unique(name), "options": {}});
+            let response =
+                within_timeout("configure", || client.post("/api/v1/ephemeral/configure", &body));
             match response.status {
                 201 => assert_eq!(*name, "taken"),
                 500 => assert_eq!(*name, "refused"),

@@ -38,13 +38,21 @@ impl CorePool {
         if self.count() == 1 {
             return Client::connect(self.address);
         }
+        if let Some(client) = self.take_idle(core) {
+            return client;
+        }
+        // One turn must suffice, because the wait for it is long on a busy machine.
+        let _probing = self.probing.lock();
         for _ in 0..MAX_ATTEMPTS {
-            let idle = self.idle[core].lock().unwrap().pop();
-            match idle {
-                Some(client) if client.is_reusable() => return client,
-                Some(_) => {}
-                None => self.open_one(),
+            if let Some(client) = self.take_idle(core) {
+                return client;
             }
+            let mut client = Client::connect(self.address);
+            let assigned = core_of(&mut client, self.count());
+            if assigned == core && client.is_reusable() {
+                return client;
+            }
+            self.put(assigned, client);
         }
         panic!("no connection was assigned to core {core}");
     }
@@ -56,11 +64,9 @@ impl CorePool {
         }
     }
 
-    fn open_one(&self) {
-        let mut client = Client::connect(self.address);
-        let _probing = self.probing.lock();
-        let core = core_of(&mut client, self.count());
-        self.idle[core].lock().unwrap().push(client);
+    fn take_idle(&self, core: usize) -> Option<Client> {
+        let mut idle = self.idle[core].lock().unwrap();
+        std::iter::from_fn(|| idle.pop()).find(Client::is_reusable)
     }
 }
 

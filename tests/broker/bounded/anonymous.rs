@@ -171,7 +171,7 @@ fn anonymous_connections_are_evicted_at_the_limit() {
             flood.extend(silent(&broker, 1));
             oldest.iter().all(is_closed)
         });
-        assert!(!is_closed(user.stream()));
+        assert!(!is_closed(&user.stream()));
         assert_eq!(scraper.get(METRICS).status, 200);
         broker.plain_client().get("/livez").expect(200);
         admin(&broker).get(QUEUES).expect(200);

@@ -32,11 +32,6 @@ impl<'a> Busy<'a> {
         Busy { service, caller, worker, held, running: ids[0], waiting: ids[1] }
     }
 
-    fn keep_open(&mut self) {
-        self.caller.send_pong();
-        self.worker.send_pong();
-    }
-
     #[track_caller]
     fn assert_waiting_call_moved(&mut self) {
         self.caller.outcome(self.waiting).expect_failure(503, "owner_moved");
@@ -59,7 +54,6 @@ impl<'a> Busy<'a> {
     fn call_until_accepted(&mut self) -> u32 {
         let members = format!("/api/v1/ephemeral/queues/{}/members", self.service.queue.name);
         eventually("the worker is registered", || {
-            self.keep_open();
             self.service.queue.get(&members).json()["members"][0].is_object()
         });
         let mut id = 0;
@@ -89,7 +83,6 @@ fn running_calls_outlast_a_move_to_a_new_broker() {
     let mut lost = Busy::start(Service::new(first, first, &name_with_owners(3, 2, 3)));
     let third = broker_on(database).spawn();
     eventually("the third broker has joined", || {
-        services.iter_mut().chain([&mut cancelled, &mut lost]).for_each(Busy::keep_open);
         third.is_healthy()
             && [first, second, &third].iter().all(|broker| broker.cluster_brokers().len() == 3)
     });
@@ -113,9 +106,7 @@ fn running_calls_outlast_their_stopped_owner() {
         .map(|at| Busy::start(Service::at(&cluster, at)));
     cluster.brokers[1].send_sigterm();
     services.iter_mut().for_each(Busy::assert_waiting_call_moved);
-    services.iter_mut().for_each(Busy::keep_open);
     assert_eq!(cluster.brokers[1].wait_for_exit().code(), Some(0));
-    services.iter_mut().for_each(Busy::keep_open);
     services.iter_mut().for_each(Busy::assert_continues);
 }
 
@@ -125,7 +116,6 @@ fn running_calls_outlast_their_killed_owner() {
     let mut services = [[1, 2, 3], [1, 2, 1]].map(|at| Busy::start(Service::at(&cluster, at)));
     cluster.brokers[1].kill();
     eventually("the owner is evicted", || {
-        services.iter_mut().for_each(Busy::keep_open);
         [0, 2].iter().all(|&index| cluster.brokers[index].cluster_brokers().len() == 2)
     });
     for busy in &mut services {
@@ -202,7 +192,6 @@ fn stopping_lone_broker_hands_over_to_a_peer_that_joins() {
     first.send_sigterm();
     let _second = broker_on(&database).spawn();
     eventually("the first broker is no longer ready", || {
-        busy.keep_open();
         first.plain_client().get("/readyz").status == 503
     });
     busy.assert_waiting_call_moved();
@@ -229,8 +218,7 @@ fn stopping_broker_waits_only_for_the_calls_of_sessions_that_ignore_reconnect() 
 
     stopping.send_sigterm();
     for _ in 0..4 {
-        busy.keep_open();
-        [&mut worker, &mut idle, &mut cancelled.worker].into_iter().for_each(Session::send_pong);
+        idle.send_pong();
         sleep(Duration::from_secs(1));
     }
     assert_eq!([idle.end(), cancelled.worker.end()], [End::Closed(1001); 2]);
@@ -375,7 +363,6 @@ fn relayed_parts_are_dropped_only_beyond_twice_the_response_budget() {
     let calls = next_calls(&mut worker, CALLS);
     link.set_rates(None, Some(MIB / 4));
     for call in &calls {
-        caller.send_pong();
         send_large_reply(&mut worker, call, PART);
     }
     service.sync(&mut worker);

@@ -14,13 +14,10 @@ fn is_live(service: &Service<'_>, caller: &mut Session) -> bool {
     is_live
 }
 
-/// Waits for `no_responders`, and keeps the `others` connected meanwhile.
+/// Waits for `no_responders`.
 #[track_caller]
-fn wait_until_dead(service: &Service<'_>, caller: &mut Session, others: &mut [Session]) {
-    eventually("the service has no worker", || {
-        others.iter_mut().for_each(Session::send_pong);
-        !is_live(service, caller)
-    });
+fn wait_until_dead(service: &Service<'_>, caller: &mut Session) {
+    eventually("the service has no worker", || !is_live(service, caller));
 }
 
 fn calls_fail_without_a_worker<'a>(started: Instant, new_service: impl Fn() -> Service<'a>) {
@@ -32,7 +29,8 @@ fn calls_fail_without_a_worker<'a>(started: Instant, new_service: impl Fn() -> S
         service.queue.configure(json!({"leaseSeconds": 600}));
     }
     polled.queue.pop("");
-    let mut frozen_worker = frozen.worker(1);
+    let mut frozen_worker = frozen.workers.session();
+    frozen_worker.serve(&frozen.queue.name, json!({}));
     let held = caller.call(frozen.call(0));
     frozen_worker.next_call();
     let mut pop = parked.workers.plain_client();
@@ -43,13 +41,13 @@ fn calls_fail_without_a_worker<'a>(started: Instant, new_service: impl Fn() -> S
     let is_busy = json!({"busy": 1});
     let mut others = [closed.worker_with(is_busy.clone()), busy.worker_with(is_busy), observer];
 
-    wait_until_dead(&unused, &mut caller, &mut others);
+    wait_until_dead(&unused, &mut caller);
     assert!(started.elapsed() >= GRACE);
     let backlog = caller.call_all(closed.calls(3));
     let also_waits = caller.call(closed.call("also waits").with_flags(WAIT));
     let closed_at = Instant::now();
     others[0].unserve(WORKER);
-    wait_until_dead(&closed, &mut caller, &mut others);
+    wait_until_dead(&closed, &mut caller);
     assert!(closed_at.elapsed() >= GRACE);
     expect_failures(&mut caller, &backlog, 503, "no_responders");
 
@@ -58,11 +56,10 @@ fn calls_fail_without_a_worker<'a>(started: Instant, new_service: impl Fn() -> S
     }
     assert_eq!(typo.queue.row(), None);
     // The broker closes the frozen worker's session after 11 s.
-    others.iter_mut().for_each(Session::send_pong);
     caller.outcome(held).expect_failure(502, "worker_lost");
     let expired = new_service();
     expired.worker(1).close();
-    wait_until_dead(&expired, &mut caller, &mut others);
+    wait_until_dead(&expired, &mut caller);
     for service in [&busy, &frozen] {
         assert!(is_live(service, &mut caller), "{}", service.queue.depth());
     }

@@ -64,7 +64,6 @@ fn cancellation_that_follows_its_call_at_once_leaves_nothing(service: &Service<'
     let mut caller = service.caller();
     let call = |id, bytes| Frame { id, ..service.call(0).with_bytes(vec![0; bytes]) };
     caller.send_data([call(1, MIB), Frame::cancel(1), call(2, 1), Frame::cancel(2), call(3, MIB)]);
-    worker.send_pong();
     service.queue.configure(json!({"maxBytes": 2 * MIB + 1}));
     // The rejection of a further large call shows that the others have arrived.
     caller.request(call(0, 2 * MIB + 2)).expect_failure(429, "queue_full");

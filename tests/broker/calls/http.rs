@@ -15,7 +15,6 @@ fn pop_takes_no_call(service: &Service<'_>) {
     let ids = caller.call_all(service.calls(4));
     service.sync(&mut caller);
     for query in ["", "batch=9&autoAck=true", "group=g", "partition=p", "wait=true&timeout=20"] {
-        [&mut worker, &mut caller].into_iter().for_each(Session::send_pong);
         assert_eq!(queue.pop(query), [], "{query}");
     }
     queue.push(&[json!("pushed")]);

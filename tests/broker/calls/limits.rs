@@ -79,7 +79,6 @@ fn unread_replies_are_limited_to_64_mib() {
     let ids = caller.call_all(service.calls(CALLS));
     let reply = Frame::default().with_bytes(vec![0; 2 * MIB]);
     for _ in 0..CALLS {
-        caller.send_pong();
         let Frame { id, member, .. } = worker.next_call();
         worker.send_raw(&raw_frame(
             0x82,
@@ -100,11 +99,9 @@ fn unread_replies_are_limited_to_64_mib() {
 
 /// Returns a worker that does not read, and the id of a call of which it has received a part.
 fn stall_worker(service: &Service<'_>, caller: &mut Session) -> (Session, u32) {
-    let mut worker = service.worker(9);
-    let id = worker.keep_open_during(|| caller.call(service.call(0).with_bytes(vec![0; 15 * MIB])));
+    let worker = service.worker(9);
+    let id = caller.call(service.call(0).with_bytes(vec![0; 15 * MIB]));
     eventually("the call is being written", || {
-        caller.send_pong();
-        worker.send_pong();
         worker.stream().peek(&mut [0; 1_000]).is_ok_and(|bytes| bytes == 1_000)
     });
     (worker, id)
@@ -112,14 +109,13 @@ fn stall_worker(service: &Service<'_>, caller: &mut Session) -> (Session, u32) {
 
 fn only_unwritten_calls_go_to_another_worker(service: &Service<'_>) {
     let mut caller = service.caller();
-    let (mut stalled, started) = stall_worker(service, &mut caller);
+    let (stalled, started) = stall_worker(service, &mut caller);
     let unwritten =
         caller.call_all([service.call(0), service.call("x".repeat(20_000)), service.call(2)]);
     let cancelled = caller.call(service.call(3));
     caller.send_data([Frame::cancel(cancelled)]);
     service.sync(&mut caller);
     let mut other = service.worker(9);
-    stalled.send_pong();
     stalled.reset();
     caller.outcome(started).expect_failure(502, "worker_lost");
     (0..3).for_each(|_| _ = other.echo());

@@ -76,7 +76,7 @@ impl<'a> Service<'a> {
 
     #[track_caller]
     fn caller(&self) -> Session {
-        self.callers.session()
+        self.callers.session().kept_open()
     }
 
     #[track_caller]
@@ -86,7 +86,7 @@ impl<'a> Service<'a> {
 
     #[track_caller]
     fn worker_with(&self, fields: Value) -> Session {
-        let mut session = self.workers.session();
+        let mut session = self.workers.session().kept_open();
         session.serve(&self.queue.name, with(json!({"id": WORKER}), fields));
         session
     }

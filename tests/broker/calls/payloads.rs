@@ -48,13 +48,11 @@ fn exchange(service: &Service<'_>, sizes: &[usize]) {
     let calls =
         Vec::from_iter(sizes.iter().map(|&bytes| service.call(0).with_bytes(pattern(bytes))));
     for calls in [&calls[..]].into_iter().chain(calls.chunks(1)) {
-        let ids = worker.keep_open_during(|| caller.call_all(calls.to_vec()));
-        caller.keep_open_during(|| {
-            let received = next_calls(&mut worker, calls.len());
-            worker.send_data(received.iter().map(Frame::echo));
-        });
+        let ids = caller.call_all(calls.to_vec());
+        let received = next_calls(&mut worker, calls.len());
+        worker.send_data(received.iter().map(Frame::echo));
         for (id, call) in ids.into_iter().zip(calls) {
-            let reply = worker.keep_open_during(|| caller.outcome(id));
+            let reply = caller.outcome(id);
             assert!(reply.payload == call.payload, "{} bytes: {reply:?}", call.payload.len());
         }
     }
@@ -106,9 +104,9 @@ fn largest_message_crosses_three_brokers() {
     let call = service.call(0).with_bytes(&*payload);
     let mut worker = service.worker(1);
     let mut caller = service.caller();
-    let id = worker.keep_open_during(|| caller.call(call));
-    caller.keep_open_during(|| worker.echo());
-    let reply = worker.keep_open_during(|| caller.outcome(id));
+    let id = caller.call(call);
+    worker.echo();
+    let reply = caller.outcome(id);
     assert!(reply.payload == payload, "{reply:?}");
     cluster.brokers.iter().for_each(wait_until_released);
 }

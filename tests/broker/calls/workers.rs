@@ -58,11 +58,10 @@ fn idle_workers_take_turns(service: &Service<'_>) {
 
 fn frozen_worker_gets_few_calls(service: &Service<'_>) {
     const BATCH: usize = 4;
-    let [mut frozen, mut healthy] = [(); 2].map(|()| service.worker(64));
+    let [_frozen, mut healthy] = [(); 2].map(|()| service.worker(64));
     let mut caller = service.caller();
     let mut answered = 0;
     for _ in 0..20 {
-        frozen.send_pong();
         caller.call_all(service.calls(BATCH));
         service.sync(&mut caller);
         answered += answer_received(service, &mut healthy);

@@ -148,7 +148,7 @@ impl Session {
     #[track_caller]
     pub fn send_data(&mut self, frames: impl IntoIterator<Item = Frame>) {
         let bytes = Vec::from_iter(frames.into_iter().map(|frame| frame.encode())).concat();
-        self.socket.send(Message::binary(bytes)).expect("send");
+        self.socket().send(Message::binary(bytes)).expect("send");
     }
 
     #[track_caller]

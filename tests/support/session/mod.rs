@@ -1,4 +1,5 @@
-//! A blocking client for the session protocol. It answers WebSocket pings only while it reads.
+//! A blocking client for the session protocol. It answers WebSocket pings only while it reads;
+//! see [`Session::kept_open`].
 
 pub mod calls;
 pub mod topics;
@@ -6,7 +7,7 @@ pub mod topics;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
 use std::net::TcpStream;
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -54,7 +55,8 @@ pub fn raw_frame(first_byte: u8, payload: impl AsRef<[u8]>) -> Vec<u8> {
 /// Each method that waits for a frame leaves the others for later calls.
 #[derive(Debug)]
 pub struct Session {
-    socket: WebSocket<BlockingStream>,
+    /// Shared with the thread of [`Session::kept_open`].
+    socket: Arc<Mutex<WebSocket<BlockingStream>>>,
     controls: VecDeque<Value>,
     data: VecDeque<Frame>,
     timeout: Duration,
@@ -89,6 +91,7 @@ impl Session {
         let (stream, received) = client.into_parts();
         let config = WebSocketConfig::default().max_frame_size(None).max_message_size(None);
         let socket = WebSocket::from_partially_read(stream, received, Role::Client, Some(config));
+        let socket = Arc::new(Mutex::new(socket));
         let (controls, data) = Default::default();
         Ok(Ok(Session { socket, controls, data, timeout, last_id: 1_000_000 }))
     }
@@ -109,12 +112,17 @@ impl Session {
         session
     }
 
-    pub fn stream(&self) -> &TcpStream {
-        &self.socket.get_ref().socket
+    fn socket(&self) -> MutexGuard<'_, WebSocket<BlockingStream>> {
+        self.socket.lock().unwrap()
+    }
+
+    /// Returns another handle to the connection.
+    pub fn stream(&self) -> TcpStream {
+        self.socket().get_ref().socket.try_clone().expect("duplicate socket")
     }
 
     pub fn try_send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.socket.get_mut().write_all(bytes)
+        self.socket().get_mut().write_all(bytes)
     }
 
     #[track_caller]
@@ -126,7 +134,7 @@ impl Session {
     #[track_caller]
     pub fn send(&mut self, frames: Value) {
         let message = Message::text(frames.to_string());
-        self.socket.send(message).expect("send");
+        self.socket().send(message).expect("send");
     }
 
     /// Keeps the session open without reading from it.
@@ -135,27 +143,31 @@ impl Session {
         self.send_raw(&raw_frame(0x8a, ""));
     }
 
-    /// Runs `action`, and meanwhile keeps the session open without reading from it.
-    pub fn keep_open_during<T>(&mut self, action: impl FnOnce() -> T) -> T {
-        self.send_pong();
-        thread::scope(|scope| {
-            // Dropping the sender ends the thread, also if `action` panics.
-            let (_running, finished) = mpsc::channel::<()>();
-            scope.spawn(move || {
-                while finished.recv_timeout(PONG_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                    self.send_pong();
+    /// Sends pongs in the background until the session is dropped, so that it stays open while the
+    /// test waits for something else. A pong can follow any [`Session::send_raw`].
+    pub fn kept_open(self) -> Session {
+        let socket = Arc::downgrade(&self.socket);
+        thread::spawn(move || {
+            loop {
+                thread::sleep(PONG_INTERVAL);
+                let Some(socket) = socket.upgrade() else { return };
+                // A test that holds the lock is writing, or answers pings itself.
+                let Ok(mut socket) = socket.try_lock() else { continue };
+                if socket.get_mut().write_all(&raw_frame(0x8a, "")).is_err() {
+                    return;
                 }
-            });
-            action()
-        })
+            }
+        });
+        self
     }
 
     /// Reads one WebSocket message, or returns `None` for a ping.
     pub fn read_message(&mut self) -> Result<Option<Message>, End> {
-        match self.socket.read() {
+        let message = self.socket().read();
+        match message {
             Ok(Message::Close(frame)) => {
                 // Sends the answering close frame, if the connection still exists.
-                let _ = self.socket.flush();
+                let _ = self.socket().flush();
                 Err(End::Closed(frame.map_or(1005, |frame| frame.code.into())))
             }
             Ok(Message::Ping(_)) => Ok(None),
@@ -325,7 +337,7 @@ impl Session {
 
     /// Aborts the connection (RST).
     pub fn reset(self) {
-        super::client::reset(self.stream());
+        super::client::reset(&self.socket().get_ref().socket);
     }
 }
 

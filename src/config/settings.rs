@@ -204,7 +204,7 @@ pub(super) struct EphemeralArgs {
     #[arg(long, env = "QUEEN_EPHEMERAL_RETRY_LIMIT", default_value = "5")]
     #[arg(value_parser = integer(1, limits::RETRY_LIMIT_MAX))]
     pub ephemeral_retry_limit: u64,
-    /// How long an idle partition keeps fully consumed messages for late consumer groups; 0 keeps
+    /// How long after its push a fully consumed message is kept for late consumer groups; 0 keeps
     /// none.
     #[arg(long, env = "QUEEN_EPHEMERAL_LINGER_S", default_value = "60")]
     #[arg(value_parser = quantity(Unit::Seconds, 0, SECONDS_MAX))]

@@ -144,8 +144,14 @@ impl Shard {
             self.remove_abandoned_cursors(event, key);
         }
         let before = *steps;
-        let progress = self.refresh_ring_within(event, key, steps);
+        let mut progress = self.refresh_ring_within(event, key, steps);
         self.expiry_steps += (before - *steps) as u64;
+        if progress == Progress::Finished && self.rings[key].lingering().messages > 0 {
+            let linger_ms = self.settings.linger_ms;
+            let is_old = |pushed: MonoTime| pushed.after_ms(linger_ms) <= event.now;
+            progress =
+                self.with_ring(key, |ring, _| ring.slots.free_old_lingering(is_old, steps)).value;
+        }
         self.publish_ring_use(event.now, key);
         if progress == Progress::OutOfSteps {
             return Progress::OutOfSteps;

@@ -9,19 +9,24 @@ pub(crate) struct RingOptions {
     pub(crate) ttl_ms: Option<u64>,
     pub(crate) lease_ms: u64,
     pub(crate) retry_limit: u32,
-    pub(crate) linger: bool,
+    /// The age up to which a consumed message may linger.
+    pub(crate) linger_ms: u64,
     /// Messages pushed at this time are not treated as expired, so that waiting pops can receive
     /// a message with a very short TTL; see `immediate`.
     pub(crate) arriving: MonoTime,
 }
 
 impl RingOptions {
-    pub(crate) fn new(options: &EffectiveOptions, linger: bool, arriving: MonoTime) -> RingOptions {
+    pub(crate) fn new(
+        options: &EffectiveOptions,
+        linger_ms: u64,
+        arriving: MonoTime,
+    ) -> RingOptions {
         RingOptions {
             ttl_ms: options.ttl_ms,
             lease_ms: options.lease_ms,
             retry_limit: options.retry_limit.max(1),
-            linger,
+            linger_ms,
             arriving,
         }
     }

@@ -487,13 +487,18 @@ impl Slots {
         cleared
     }
 
-    /// Frees lingering messages, one per step.
-    pub(crate) fn free_all_lingering(&mut self, steps: &mut usize) -> Progress {
+    /// Frees the lingering messages whose push time `is_old`, one per step.
+    pub(crate) fn free_old_lingering(
+        &mut self,
+        is_old: impl Fn(MonoTime) -> bool,
+        steps: &mut usize,
+    ) -> Progress {
         let is_lingering = |slot: &Slot| slot.state == SlotState::Lingering;
         // Only expiry out of order leaves lingering messages below the floor.
         for mut from in [self.linger_floor, self.head] {
             while self.lingering.messages > 0
                 && let Some(sequence) = self.find(from.max(self.head), u64::MAX, is_lingering)
+                && self.get(sequence).is_some_and(|slot| is_old(slot.pushed))
             {
                 if *steps == 0 {
                     return Progress::OutOfSteps;
@@ -587,9 +592,9 @@ mod tests {
         let stored = (oldest..slots.tail()).filter(|&sequence| slots.get(sequence).is_some());
         assert_eq!(stored.count() as u64, slots.lingering().messages);
         slots.check();
-        assert_eq!(slots.free_all_lingering(&mut 10), Progress::OutOfSteps);
+        assert_eq!(slots.free_old_lingering(|_| true, &mut 10), Progress::OutOfSteps);
         assert_eq!(slots.oldest_stored(), Some(oldest + 10));
-        assert_eq!(slots.free_all_lingering(&mut 5_000), Progress::Finished);
+        assert_eq!(slots.free_old_lingering(|_| true, &mut 5_000), Progress::Finished);
         slots.shrink();
         assert_eq!((slots.capacity(), slots.lingering()), (0, LingerTotal::default()));
     }

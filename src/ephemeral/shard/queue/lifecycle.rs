@@ -392,7 +392,7 @@ impl Shard {
 
     pub(crate) fn ring_options(&self, queue: QueueId) -> RingOptions {
         let arriving = self.arriving.map_or(MonoTime::NEVER, |_| self.last_push);
-        RingOptions::new(self.options(queue), self.settings.linger_ms > 0, arriving)
+        RingOptions::new(self.options(queue), self.settings.linger_ms, arriving)
     }
 
     /// Runs `operation` on a ring and applies its [`Changes`] to quotas, counters, ready lists and

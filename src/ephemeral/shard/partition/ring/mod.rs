@@ -403,7 +403,7 @@ impl Ring {
     }
 
     fn retire(&mut self, sequence: u64, ring_options: RingOptions, changes: &mut Changes) {
-        let may_linger = ring_options.linger;
+        let may_linger = ring_options.linger_ms > 0;
         let (bytes, lingers) = self.slots.retire(sequence, may_linger);
         changes.released += 1;
         changes.released_bytes += bytes;
@@ -442,13 +442,19 @@ impl Ring {
                 self.expire(sequence, changes);
                 continue;
             }
+            let live = slot.state != SlotState::Lingering;
+            if !live && slot.pushed.after_ms(ring_options.linger_ms) <= now {
+                *steps -= 1;
+                self.slots.free_lingering(sequence);
+                self.group(take.group).cursor = cursor.max(sequence + 1);
+                continue;
+            }
             if !size.try_add(Delivered::response_bytes(&self.partition, &slot.payload)) {
                 self.group(take.group).redeliveries.extend(pending);
                 break;
             }
             let Slot { pushed, ttl, .. } = *slot;
             let payload = slot.payload.clone();
-            let live = slot.state != SlotState::Lingering;
             self.deliveries += 1;
             let delivery = self.deliveries;
             let attempts = pending.map_or(0, |(_, attempts)| attempts) + 1;
@@ -664,7 +670,7 @@ impl Ring {
 
     /// Frees lingering messages and spare capacity.
     pub(crate) fn shrink(&mut self, steps: &mut usize) -> Progress {
-        if self.slots.free_all_lingering(steps) == Progress::OutOfSteps {
+        if self.slots.free_old_lingering(|_| true, steps) == Progress::OutOfSteps {
             return Progress::OutOfSteps;
         }
         self.slots.shrink();

@@ -14,7 +14,7 @@ use queen_api::{Request, query_flag, query_values};
 use queen_types::limits;
 use queen_types::{GroupName, RequestError};
 
-const KEYS: [&str; 10] = [
+const KEYS: [&str; 11] = [
     "queue",
     "partition",
     "batch",
@@ -23,6 +23,7 @@ const KEYS: [&str; 10] = [
     "group",
     "autoAck",
     "commitOnDelivery",
+    "gaps",
     "subscriber",
     "position",
 ];
@@ -42,6 +43,7 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         group,
         auto_ack,
         commit_on_delivery,
+        gaps,
         subscriber,
         position,
     ] = query_values(query, KEYS).map_err(RequestError::bad_request)?;
@@ -65,6 +67,7 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         since: None,
         auto_ack: flag("autoAck", auto_ack.as_deref())?
             | flag("commitOnDelivery", commit_on_delivery.as_deref())?,
+        gaps: flag("gaps", gaps.as_deref())?,
     })
 }
 
@@ -124,7 +127,7 @@ pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
         }
         put(out, "}");
     }
-    put(out, "]}");
+    put(out, if popped.gap { "],\"gap\":true}" } else { "]}" });
 }
 
 /// Whether two messages have the same JSON, apart from their sequence numbers and payloads.

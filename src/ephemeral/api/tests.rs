@@ -90,6 +90,8 @@ fn popped() {
         ttl: MessageTtl::NONE,
     };
     let mut popped = Popped {
+        gap: false,
+        gap_partition: None,
         charge: Default::default(),
         queue: Arc::from("presence"),
         tenant: TenantId::DEFAULT,

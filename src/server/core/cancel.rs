@@ -8,7 +8,7 @@ use super::frame::Frame;
 use super::in_flight::{PendingDurable, PendingRequest};
 use queen_ephemeral::routing;
 use queen_ephemeral::types::Popped;
-use queen_types::{MonoTime, RequestId};
+use queen_types::{DEFAULT_PARTITION, MonoTime, RequestId};
 
 impl ShardCore {
     /// Cancels an unfinished request whose client has disconnected. Work that has started continues,
@@ -64,12 +64,15 @@ impl ShardCore {
     }
 
     /// Returns undelivered messages to their owning shards, without charging a delivery attempt.
+    /// An undelivered gap goes to the next pop.
     pub fn requeue(&mut self, now: MonoTime, mut popped: Popped) {
-        while let Some(first) = popped.messages.first() {
+        while !popped.is_empty() {
             let tenant = popped.tenant;
             let queue = Arc::clone(&popped.queue);
             let owner = |partition: &str| routing::owner(tenant, &queue, partition, self.shards);
-            let owner_of_first = owner(&first.partition);
+            let gap_partition = popped.gap_partition.as_deref().unwrap_or(DEFAULT_PARTITION);
+            let owner_of_first =
+                owner(popped.messages.first().map_or(gap_partition, |it| &it.partition));
             let (current, rest) = popped
                 .messages
                 .into_iter()
@@ -78,6 +81,7 @@ impl ShardCore {
                 charge: Default::default(),
                 queue: Arc::clone(&queue),
                 messages: current,
+                gap_partition: popped.gap_partition.take(),
                 ..popped
             };
             if owner_of_first == self.core {
@@ -85,6 +89,7 @@ impl ShardCore {
             } else {
                 self.mesh.send(owner_of_first, Frame::Requeue(Box::new(part)));
             }
+            popped.gap = false;
             popped.messages = rest;
             popped.queue = queue;
         }

@@ -170,6 +170,7 @@ fn pop_of(group: &str) -> Pop<'_> {
         batch: 10_000,
         wait_ms: None,
         since: None,
+        gaps: false,
         auto_ack: false,
     }
 }

@@ -55,6 +55,7 @@ fn pop(group: &'static str) -> Pop<'static> {
         batch: 100,
         wait_ms: None,
         since: None,
+        gaps: false,
         auto_ack: true,
     }
 }

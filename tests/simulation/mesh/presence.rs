@@ -39,6 +39,7 @@ fn pop<'a>(queue: &'a str, partition: Option<&'a str>, group: &'a str) -> Pop<'a
         batch: 10_000,
         wait_ms: None,
         since: None,
+        gaps: false,
         auto_ack: true,
     }
 }

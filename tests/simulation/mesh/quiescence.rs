@@ -27,6 +27,7 @@ impl PopParams {
             batch: self.batch as u32,
             wait_ms: self.wait_ms,
             since: None,
+            gaps: false,
             auto_ack: self.auto_ack,
         })
     }

@@ -110,6 +110,7 @@ fn group_pop(queue: &'static str) -> Pop<'static> {
         batch: 1,
         wait_ms: None,
         since: None,
+        gaps: false,
         auto_ack: true,
     }
 }

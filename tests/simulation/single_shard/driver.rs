@@ -360,6 +360,7 @@ impl Simulation {
             batch: params.batch,
             wait_ms: params.wait_ms,
             since: None,
+            gaps: false,
             auto_ack: params.auto_ack,
         });
         let (request_id, reply) = self.command(params.tenant, command)?;
@@ -603,6 +604,7 @@ impl Simulation {
             charge: Default::default(),
             queue: Arc::clone(&popped.queue),
             messages: Vec::new(),
+            gap_partition: None,
             ..popped
         };
         let messages: Vec<_> = popped.messages.iter().map(clone_of).collect();

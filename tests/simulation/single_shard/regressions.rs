@@ -154,6 +154,7 @@ fn pop(partition: Option<&str>, group: &str, batch: u32, wait_ms: Option<u64>) -
         batch,
         wait_ms,
         since: None,
+        gaps: false,
         auto_ack: false,
     })
 }

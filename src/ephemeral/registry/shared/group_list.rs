@@ -87,6 +87,7 @@ impl SharedQueue {
         let group = Arc::clone(&groups[index]);
         group.touch(now, hold);
         if hold == Hold::All {
+            group.losses.set_gap();
             // Any shard may have messages. The change was published before this reads the mask, and
             // a joining shard sets its bit before it reads the groups, so one observes the other.
             group.set_all_ready(self.shards.load(Ordering::SeqCst));

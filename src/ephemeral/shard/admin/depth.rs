@@ -36,7 +36,6 @@ impl DepthScan {
                 *sum = empty();
             }
             sum.pending += ring.pending(cursor);
-            sum.skipped += cursor.skipped;
         }
         let pending_of = |group| ring.groups.find(group).map_or(0, |cursor| ring.pending(cursor));
         let pending = match self.group_filter.as_deref() {
@@ -52,11 +51,18 @@ impl DepthScan {
     }
 
     /// Adds the queue-wide counters.
-    pub(crate) fn finish(self, queue: &LocalQueue) -> Depth {
+    pub(crate) fn finish(mut self, queue: &LocalQueue) -> Depth {
         let shared = &queue.shared;
         let partitions = self.partitions;
-        let sums = self.groups.into_iter().filter(|&(id, _)| !queue.groups[id].is_deleted());
-        let mut groups = Vec::from_iter(sums.map(|(_, sum)| sum));
+        let mut groups = Vec::new();
+        for (id, group) in queue.groups.entries().filter(|(_, group)| !group.is_deleted()) {
+            let sum = self.groups.remove(&id).filter(|sum| sum.group == *group.name());
+            let skipped = group.shared.losses.skipped();
+            if sum.is_some() || skipped > 0 {
+                let pending = sum.map_or(0, |sum| sum.pending);
+                groups.push(GroupDepth { group: Arc::clone(group.name()), pending, skipped });
+            }
+        }
         groups.sort_unstable_by(|left, right| left.group.cmp(&right.group));
         Depth {
             tier: shared.configuration().tier,

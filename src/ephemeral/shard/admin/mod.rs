@@ -23,7 +23,7 @@ use super::queue::options_of;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::SharedGroup;
 use crate::shard::QueueEvent;
-use crate::types::{Configure, Depth, Reply, ShardOp, Tier};
+use crate::types::{Configure, Depth, Popped, Reply, ShardOp, Tier};
 use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, limits};
 
 impl Shard {
@@ -118,6 +118,9 @@ impl Shard {
         shared.touch(event.now);
         if shared.is_attached() {
             event.notify(QueueEvent::Reset(self.queues[queue].queue_ref()));
+        }
+        for group in self.queues[queue].wildcard_groups.clone() {
+            self.set_gap(RingSelector { queue, ring: None, group });
         }
         let dropped = self.reset_rings(event.now, queue);
         let reply = Reply::Reset { dropped };
@@ -215,7 +218,7 @@ impl Shard {
     ) {
         let DetachedWaiter { waiter_id, waiter, group, partition } = parked;
         if !self.registry.owns(tenant, name) {
-            let reply = Reply::Popped(self.empty_pop(tenant, name));
+            let reply = Reply::Popped(Popped { gap: waiter.gaps, ..self.empty_pop(tenant, name) });
             event.reply(waiter.request_id, reply);
             return;
         }

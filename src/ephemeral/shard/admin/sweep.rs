@@ -173,6 +173,7 @@ impl Shard {
                 self.mark_ready(key, group);
             }
         }
+        self.publish_losses(key);
     }
 
     /// Runs one slice of one sweep.

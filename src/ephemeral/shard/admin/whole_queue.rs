@@ -216,7 +216,8 @@ impl Depth {
                 Ok(at) => {
                     let known: &mut GroupDepth = &mut self.groups[at];
                     known.pending += group.pending;
-                    known.skipped += group.skipped;
+                    // Each shard reports the total that it saw.
+                    known.skipped = known.skipped.max(group.skipped);
                 }
                 Err(at) => self.groups.insert(at, group),
             }

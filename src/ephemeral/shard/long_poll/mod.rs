@@ -76,7 +76,11 @@ impl Shard {
         self.deadlines.insert(waiter.deadline, DeadlineKind::Timeout(waiter_id.serial()));
         let traffic = self.traffic_mut(now, waiter.selector.queue);
         traffic.pollers.begin_wait(waiter.request_id.connection_key());
+        let Waiter { selector, gaps, .. } = waiter;
         self.waiters.insert(waiter_id, waiter);
+        if gaps && self.has_gap(selector) {
+            self.wake_for_gap(selector);
+        }
         Ok(())
     }
 

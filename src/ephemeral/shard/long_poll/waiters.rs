@@ -15,6 +15,7 @@ pub(crate) struct Waiter {
     pub(crate) selector: RingSelector,
     pub(crate) batch: u32,
     pub(crate) auto_ack: bool,
+    pub(crate) gaps: bool,
     /// `false` for a pop that is parked only because it was interrupted; see `Event::pop_steps`.
     pub(crate) waits: bool,
     /// When the long poll times out.
@@ -48,6 +49,7 @@ impl Waiter {
         TakeParams {
             group: self.selector.group,
             auto_ack: self.auto_ack,
+            gaps: self.gaps,
             batch: self.batch as usize,
             peer: self.request_id.peer(),
         }
@@ -142,6 +144,7 @@ mod tests {
                 selector,
                 batch: 1,
                 auto_ack: false,
+                gaps: false,
                 waits: true,
                 deadline: MonoTime::NEVER,
                 wake_at: None,

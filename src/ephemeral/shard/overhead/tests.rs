@@ -40,6 +40,7 @@ fn pop<'a>(partition: &'a str, group: &'a str) -> Pop<'a> {
         batch: 10_000,
         wait_ms: None,
         since: None,
+        gaps: false,
         auto_ack: true,
     }
 }

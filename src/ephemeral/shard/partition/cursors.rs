@@ -7,9 +7,13 @@ use smallvec::SmallVec;
 use super::group::Group;
 use crate::types::GroupId;
 
-/// Sorted by id. The first entry is stored inline, because most rings have one group.
 #[derive(Debug, Default)]
-pub(crate) struct Cursors(SmallVec<[Group; 1]>);
+pub(crate) struct Cursors {
+    /// Sorted by id. The first entry is stored inline, because most rings have one group.
+    all: SmallVec<[Group; 1]>,
+    /// Whether [`Self::take_losses`] may return any.
+    pub(crate) has_losses: bool,
+}
 
 impl Cursors {
     #[inline(always)]
@@ -28,7 +32,7 @@ impl Cursors {
 
     #[inline(always)]
     pub(crate) fn find(&self, id: GroupId) -> Option<&Group> {
-        Cursors::position(self, id).ok().map(|at| &self.0[at])
+        Cursors::position(self, id).ok().map(|at| &self.all[at])
     }
 
     /// Returns the ids of the current entries. The iterator does not borrow the list.
@@ -40,15 +44,33 @@ impl Cursors {
         first.into_iter().chain(rest)
     }
 
+    /// Records that a group has lost a message, and adds `skipped` to its count.
+    pub(super) fn record_loss(&mut self, id: GroupId, skipped: u64) {
+        self[id].skipped += skipped;
+        self[id].has_other_loss = true;
+        self.has_losses = true;
+    }
+
+    /// Returns the groups that have lost messages since the last call, with their skips.
+    pub(crate) fn take_losses(&mut self) -> SmallVec<[(GroupId, u64); 4]> {
+        self.has_losses = false;
+        let take = |group: &mut Group| {
+            let skipped = std::mem::take(&mut group.skipped);
+            (std::mem::take(&mut group.has_other_loss) || skipped > 0)
+                .then_some((group.id, skipped))
+        };
+        self.iter_mut().filter_map(take).collect()
+    }
+
     pub(super) fn insert(&mut self, group: Group) {
         let at = Cursors::position(self, group.id).expect_err("the group has no cursor yet");
-        self.0.insert(at, group);
+        self.all.insert(at, group);
     }
 
     pub(super) fn retain(&mut self, keep: impl FnMut(&mut Group) -> bool) {
-        self.0.retain(keep);
-        if self.0.capacity() > 2 * self.len() {
-            self.0.shrink_to_fit();
+        self.all.retain(keep);
+        if self.all.capacity() > 2 * self.len() {
+            self.all.shrink_to_fit();
         }
     }
 }
@@ -58,14 +80,14 @@ impl Deref for Cursors {
 
     #[inline]
     fn deref(&self) -> &[Group] {
-        &self.0
+        &self.all
     }
 }
 
 impl DerefMut for Cursors {
     #[inline]
     fn deref_mut(&mut self) -> &mut [Group] {
-        &mut self.0
+        &mut self.all
     }
 }
 
@@ -81,7 +103,7 @@ impl Index<GroupId> for Cursors {
 impl IndexMut<GroupId> for Cursors {
     #[inline(always)]
     fn index_mut(&mut self, id: GroupId) -> &mut Group {
-        let groups = &mut *self.0;
+        let groups = &mut *self.all;
         let at = Cursors::position(groups, id).expect("the group has a cursor");
         &mut groups[at]
     }

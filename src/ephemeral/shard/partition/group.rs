@@ -24,8 +24,12 @@ pub(crate) struct Group {
     pub(crate) joined_at: u64,
     /// Live messages at or above the cursor.
     pub(crate) unread: u64,
-    /// Messages dropped before this group consumed them.
+    /// Messages dropped before this group consumed them, which the shard has not published yet.
     pub(crate) skipped: u64,
+    /// Like `skipped`, for a loss that does not count there: a reset, or that of a delivered message.
+    pub(super) has_other_loss: bool,
+    /// The next pop of this partition with `gaps=true` reports a gap; see `gaps`.
+    pub(crate) has_gap: bool,
     /// Allocated on first use; `autoAck` consumers never need it.
     leases: Option<Box<Leases>>,
     /// Messages awaiting redelivery: sequence number to attempts so far.
@@ -49,6 +53,8 @@ impl Group {
             joined_at: tail,
             unread,
             skipped: 0,
+            has_other_loss: false,
+            has_gap: false,
             leases: None,
             redeliveries: BTreeMap::new(),
             waiters: BTreeSet::new(),
@@ -109,11 +115,11 @@ impl Group {
             || self.redeliveries.contains_key(&sequence)
     }
 
-    /// Discards leases and redeliveries and moves the cursor to `tail`. Keeps `skipped` and
-    /// waiters.
+    /// Discards leases and redeliveries and moves the cursor to `tail`. Keeps the waiters.
     pub(crate) fn reset(&mut self, tail: u64, garbage: &mut Garbage) {
         self.cursor = self.cursor.max(tail);
         self.unread = 0;
+        self.has_other_loss = true;
         if let Some(leases) = self.leases.take() {
             leases.discard(garbage);
         }
@@ -136,7 +142,6 @@ impl Group {
         self.cursor >= tail
             && !self.in_use
             && self.unread == 0
-            && self.skipped == 0
             && self.lease_count() == 0
             && self.redeliveries.is_empty()
             && self.waiters.is_empty()

@@ -37,7 +37,8 @@ impl RingOptions {
 pub(crate) struct TakeParams {
     pub(crate) group: GroupId,
     pub(crate) auto_ack: bool,
-    /// Maximum number of messages in the reply, across all rings. With 0, it can only get a gap.
+    pub(crate) gaps: bool,
+    /// Maximum number of messages in the reply, across all rings.
     pub(crate) batch: usize,
     /// The broker that forwarded the pop, if any. Selects the share of the response budget.
     pub(crate) peer: Option<PeerSlot>,

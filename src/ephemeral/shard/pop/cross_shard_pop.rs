@@ -47,7 +47,7 @@ impl Shard {
         self.schedule_ready_notification(queue, group);
     }
 
-    fn schedule_ready_notification(&mut self, queue: QueueId, group: GroupId) {
+    pub(super) fn schedule_ready_notification(&mut self, queue: QueueId, group: GroupId) {
         let local = &self.queues[queue];
         if local.home != self.settings.shard {
             self.ready_notifications.push((queue, local.shared.generation(), group));
@@ -103,7 +103,7 @@ impl Shard {
             shards |= 1 << this_shard;
         }
         let popped = self.popped(selector, take, messages);
-        self.send_pop(event, next, shards, popped, take.batch, requester);
+        self.send_pop(event, next, shards, popped, take, requester);
         None
     }
 
@@ -113,13 +113,14 @@ impl Shard {
         next: u16,
         owners: u64,
         popped: Popped,
-        batch: usize,
+        take: TakeParams,
         requester: Requester,
     ) {
         let message = ShardMessage::Pop(CrossShardPop {
             request_id: requester.request_id,
             popped,
-            batch: batch as u32,
+            batch: take.batch as u32,
+            gaps: take.gaps,
             owners,
             waits: requester.waits,
         });
@@ -166,7 +167,7 @@ impl Shard {
             let group = &self.queues[selector.queue].groups[selector.group];
             group.shared.clear_available(owners);
             let popped = self.popped(selector, take, messages);
-            self.send_pop(event, next, owners, popped, take.batch, requester);
+            self.send_pop(event, next, owners, popped, take, requester);
             return;
         }
         event.reply(requester.request_id, Reply::Popped(self.popped(selector, take, messages)));
@@ -188,6 +189,7 @@ impl Shard {
                 self.charge_response(queue, pop.request_id.peer(), &pop.popped.messages);
             windowed = self.queues[queue].has_window();
             let selector = RingSelector { queue, ring: None, group: pop.popped.group };
+            pop.popped.gap |= pop.gaps && self.take_gap(selector);
             if self.is_interrupted(event, selector)
                 && pop.popped.messages.is_empty()
                 && pop.batch > 0
@@ -202,6 +204,7 @@ impl Shard {
         } else {
             // The queue or group was removed, so the remaining ready bits are obsolete.
             pop.owners = 0;
+            pop.popped.gap |= pop.gaps;
         }
         let full = without_room.is_some() || pop.popped.messages.len() >= pop.batch.max(1) as usize;
         if !full && let Some(shard) = next_shard_in(pop.owners, self.settings.shard) {
@@ -213,7 +216,7 @@ impl Shard {
             // `reply_or_send_on` zeroed the counts of the unvisited shards; have them republish.
             self.send_refresh(event, &queue_ref, pop.owners);
         }
-        let is_empty = pop.popped.messages.is_empty();
+        let is_empty = pop.popped.is_empty();
         let reply = if is_empty && let Some(queue) = without_room {
             Reply::Rejected(self.no_room_error(queue, pop.popped.auto_ack))
         } else if is_empty && pop.waits {
@@ -229,6 +232,7 @@ impl Shard {
         let take = TakeParams {
             group: *group,
             auto_ack: *auto_ack,
+            gaps: pop.gaps,
             batch: pop.batch as usize,
             peer: pop.request_id.peer(),
         };
@@ -253,13 +257,16 @@ impl Shard {
         }
     }
 
-    /// Sends the scheduled `Ready` notifications for groups that still have messages.
+    /// Sends the scheduled `Ready` notifications for groups that still have messages or a gap.
     pub(crate) fn send_ready_notifications(&mut self, event: &mut Event<'_>) {
         for (queue, generation, group) in std::mem::take(&mut self.ready_notifications) {
             let Some(local) = self.queues.get(queue) else {
                 continue;
             };
-            if local.shared.generation() == generation && self.prune_ready_list(queue, group) {
+            if local.shared.generation() == generation
+                && (self.prune_ready_list(queue, group)
+                    || self.queues[queue].groups[group].shared.losses.has_new_gap())
+            {
                 self.notify_home(queue, group, event.effects);
             }
         }
@@ -310,7 +317,11 @@ impl Shard {
             return;
         };
         // Re-enable notifications before reading the ready bits, so that none is missed.
-        self.queues[queue].groups[group].shared.end_notification(from);
+        let shared = &self.queues[queue].groups[group].shared;
+        shared.end_notification(from);
+        if shared.losses.has_new_gap() {
+            self.wake_for_gap(RingSelector { queue, ring: None, group });
+        }
         if self.queues[queue].has_window() {
             self.wake_on_all_rings(event, queue, group);
             return;

@@ -5,6 +5,7 @@
 //! (see `cross_shard_pop`).
 
 mod cross_shard_pop;
+mod gaps;
 mod response_size;
 mod settle;
 
@@ -78,6 +79,7 @@ impl Shard {
         let take = TakeParams {
             group: selector.group,
             auto_ack: pop.auto_ack,
+            gaps: pop.gaps,
             batch: pop.batch as usize,
             peer: request_id.peer(),
         };
@@ -129,6 +131,7 @@ impl Shard {
             selector,
             batch: pop.batch,
             auto_ack: pop.auto_ack,
+            gaps: pop.gaps,
             waits: wait_ms > 0,
             deadline: event.now.after_ms(wait_ms),
             wake_at: None,
@@ -212,6 +215,7 @@ impl Shard {
                 let before = ring.groups.len();
                 ring.add_group(group);
                 ring.groups[group].named_at = event.now;
+                ring.groups[group].has_gap |= ring.groups.len() > before;
                 ring.groups.len() - before
             });
             self.registry.update_cursors(0, added.value);
@@ -238,8 +242,9 @@ impl Shard {
             }
         }
         let (id, shared) = local.shared.add_hold(event.now, name, hold)?;
-        if hold == Hold::All && local.has_window() {
-            // The group's window needs message counts from the other shards.
+        if hold == Hold::All && (local.has_window() || local.shared.group_replacements() > 0) {
+            // The group's window needs message counts from the other shards. They also apply a
+            // replacement only at a lookup, and until then would not count expiries for the group.
             self.send_refresh(event, &local.queue_ref(), local.shared.shards());
         }
         self.sync_replaced_groups(event, queue);
@@ -349,18 +354,22 @@ impl Shard {
             group_serial: 0,
             incarnation: self.settings.incarnation,
             auto_ack: false,
+            gap: false,
+            gap_partition: None,
             messages: Vec::new(),
             charge: BufferCharge::NONE,
         }
     }
 
-    /// Builds the reply for messages that have just been taken.
+    /// Builds the reply for messages that have just been taken, and takes the group's gap.
     pub(crate) fn popped(
-        &self,
+        &mut self,
         selector: RingSelector,
         take: TakeParams,
         messages: Vec<Delivered>,
     ) -> Popped {
+        let gap = take.gaps && self.take_gap(selector);
+        let gap_ring = selector.ring.filter(|_| gap);
         let LocalQueue { shared, groups, .. } = &self.queues[selector.queue];
         let group = &groups[selector.group].shared;
         Popped {
@@ -371,6 +380,8 @@ impl Shard {
             group_serial: group.serial(),
             incarnation: self.settings.incarnation.for_generation(shared.generation()),
             auto_ack: take.auto_ack,
+            gap,
+            gap_partition: gap_ring.map(|ring| Arc::clone(&self.rings[ring].partition)),
             charge: self.charge_response(selector.queue, take.peer, &messages),
             messages,
         }

@@ -6,6 +6,7 @@
 
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
+use crate::shard::long_poll::waiters::RingSelector;
 use crate::shard::partition::Ring;
 use crate::shard::queue::lifecycle::RingOutcome;
 use crate::shard::{Effect, Shard};
@@ -109,9 +110,16 @@ impl Shard {
         let Some(queue) = self.find_group_of(event, &popped) else {
             return;
         };
+        let selector = RingSelector { queue, ring: None, group: popped.group };
+        if popped.gap {
+            let ring =
+                popped.gap_partition.and_then(|it| self.find_ring_of(queue, &it, popped.group));
+            self.set_gap(RingSelector { ring, ..selector });
+        }
         for message in popped.messages {
             let Some(ring) = self.find_ring_of(queue, &message.partition, popped.group) else {
                 // The ring or the cursor has been removed because it was unused.
+                self.set_gap(selector);
                 continue;
             };
             let redelivered = if popped.auto_ack {
@@ -150,7 +158,7 @@ impl Shard {
         if is_live {
             return redelivered;
         }
-        if self.rings[key].skip_if_dropped(group, message.sequence) {
+        if self.with_ring(key, |ring, _| ring.skip_if_dropped(group, message.sequence)).value {
             return Vec::new();
         }
         let options = self.ring_options(queue);

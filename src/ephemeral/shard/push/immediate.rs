@@ -35,8 +35,13 @@ impl Shard {
             if home == self.settings.shard || !shared.has_waiters() {
                 continue;
             }
-            let take =
-                TakeParams { group, auto_ack: false, batch: limits::BATCH_ITEMS_MAX, peer: None };
+            let take = TakeParams {
+                group,
+                auto_ack: false,
+                gaps: false,
+                batch: limits::BATCH_ITEMS_MAX,
+                peer: None,
+            };
             let mut messages = Vec::new();
             self.begin_take(event, queue, take, &messages);
             self.take_from_ring(event, ring, take, &mut messages);

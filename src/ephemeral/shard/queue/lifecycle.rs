@@ -421,6 +421,9 @@ impl Shard {
         local.index_by_age(key, ring);
         let has_window = local.has_window();
         let redelivered = std::mem::take(&mut changes.redelivered);
+        if ring.groups.has_losses {
+            self.publish_losses(key);
+        }
         for &group in &redelivered {
             self.mark_ready(key, group);
         }

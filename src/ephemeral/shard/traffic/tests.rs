@@ -56,6 +56,7 @@ fn pop() -> Pop<'static> {
         batch: 10,
         wait_ms: None,
         since: None,
+        gaps: false,
         auto_ack: true,
     }
 }

@@ -64,7 +64,8 @@ enum Parts {
 
 struct LongPoll {
     received_at: MonoTime,
-    /// Replaces the error if the owner rejects the pop or its response is lost.
+    /// Replaces the error if the owner rejects the pop or its response is lost. That response may
+    /// have had messages, so this reports a gap if the pop asked for gaps.
     empty: Popped,
 }
 
@@ -282,7 +283,10 @@ impl RequestHandler {
             Destination::Owner { target, decoded, long_poll: pop } => {
                 let long_poll = pop.as_ref().map(|pop| LongPoll {
                     received_at: now,
-                    empty: self.event_loop.core().shard().empty_pop(tenant, pop.queue.as_str()),
+                    empty: Popped {
+                        gap: pop.gaps,
+                        ..self.event_loop.core().shard().empty_pop(tenant, pop.queue.as_str())
+                    },
                 });
                 let id = self.relays.borrow_mut().insert(request_id, Parts::Single(long_poll));
                 let part = OwnerRequest {

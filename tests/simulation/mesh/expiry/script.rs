@@ -90,6 +90,7 @@ impl Script {
                 batch: 3,
                 wait_ms: number(2),
                 since: None,
+                gaps: false,
                 auto_ack: words[0] == "pop",
             }),
             "ack" | "nack" => {

@@ -115,6 +115,7 @@ impl Test {
             batch: 1,
             wait_ms,
             since: None,
+            gaps: false,
             auto_ack,
         };
         self.call(queue, Command::Pop(pop)).unwrap();
@@ -298,6 +299,7 @@ fn cursor_that_is_held_by_name_and_by_wildcard_counts_as_one_removal() {
         batch: 1,
         wait_ms: None,
         since: None,
+        gaps: false,
         auto_ack: true,
     };
     test.push("room", 2).unwrap();

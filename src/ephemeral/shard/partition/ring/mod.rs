@@ -289,6 +289,7 @@ impl Ring {
         }
         if lease.attempts >= ring_options.retry_limit {
             changes.dropped.retry += 1;
+            self.groups.record_loss(group, 0);
             self.mark_consumed(sequence, ring_options, changes);
             return AckOutcome::Acked;
         }
@@ -324,7 +325,7 @@ impl Ring {
         expiring.leases -= 1;
         if missed && !expiring.lingered {
             expiring.missed = true;
-            self.groups[group].skipped += 1;
+            self.groups.record_loss(group, 1);
         }
         if expiring.leases == 0 {
             self.finish_expiring(sequence, changes);
@@ -364,6 +365,7 @@ impl Ring {
 
     /// The part of [`Ring::expire`] that follows the update of the groups.
     fn free_expired(&mut self, sequence: u64, leases: u32, missed: bool, changes: &mut Changes) {
+        self.groups.has_losses |= missed;
         let lingered = !self.slots.is_live(sequence);
         if lingered {
             self.slots.free_lingering(sequence);
@@ -557,7 +559,7 @@ impl Ring {
         } else if !self.dropped.contains(sequence) {
             return false;
         }
-        self.group(group).skipped += 1;
+        self.groups.record_loss(group, 1);
         true
     }
 
@@ -589,25 +591,27 @@ impl Ring {
     /// Records an undelivered message that could not be reinserted. The drop is recorded even with
     /// a single group, because a late group may take the lingering copy and requeue it too.
     pub(crate) fn record_lost(&mut self, group: GroupId, sequence: u64) {
-        self.group(group).skipped += 1;
+        self.groups.record_loss(group, 1);
         self.dropped.record(sequence);
     }
 
     /// Evicts the oldest live message and returns its size. Its leases and redeliveries are
-    /// cancelled, and groups that had not read it count it as skipped.
+    /// cancelled, and groups that had not received it count it as skipped.
     pub(crate) fn evict_oldest(&mut self, changes: &mut Changes) -> Option<u64> {
         let sequence = self.slots.oldest_live()?;
         for group in self.groups.iter_mut() {
-            if group.remove_lease(sequence).is_some()
-                || group.redeliveries.remove(&sequence).is_some()
-            {
-                continue;
-            }
             if group.cursor <= sequence {
                 group.unread -= 1;
                 group.skipped += 1;
+            } else if let Some(attempts) = group.redeliveries.remove(&sequence) {
+                // Without an attempt, its only response was never written.
+                group.skipped += u64::from(attempts == 0);
+                group.has_other_loss = true;
+            } else {
+                group.has_other_loss |= group.remove_lease(sequence).is_some();
             }
         }
+        self.groups.has_losses = true;
         let bytes = self.slots.free_live(sequence);
         self.record_drop(sequence);
         changes.released += 1;
@@ -635,6 +639,7 @@ impl Ring {
         for group in self.groups.iter_mut() {
             group.reset(tail, garbage);
         }
+        self.groups.has_losses = true;
     }
 
     pub(crate) fn next_lease_end(&self) -> MonoTime {
@@ -697,6 +702,7 @@ impl Ring {
                 from = sequence + 1;
             }
             assert_eq!(group.unread, unread, "unread of {:?}", group.id);
+            assert!(group.skipped == 0 && !group.has_other_loss, "a loss is not published");
             for &sequence in group.redeliveries.keys() {
                 assert!(group.lease(sequence).is_none() && sequence < group.cursor);
                 assert!(sequence < self.live_redeliveries_from || self.slots.is_live(sequence));

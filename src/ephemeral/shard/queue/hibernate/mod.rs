@@ -30,6 +30,8 @@ pub(crate) struct HibernatedQueue {
     pub(crate) cursors: u32,
     /// Whether the queue's first group has named the ring.
     is_named: bool,
+    /// `Group::has_gap` of that cursor.
+    has_gap: bool,
     /// See `LocalQueue::collects`.
     collects: bool,
 }
@@ -124,6 +126,7 @@ impl Shard {
             },
             cursors: ring.as_ref().map_or(0, |ring| ring.groups.len() as u32),
             is_named: ring.as_ref().is_some_and(|ring| ring.groups.iter().any(Group::is_named)),
+            has_gap: ring.as_ref().is_some_and(|ring| ring.groups.iter().any(|it| it.has_gap)),
             collects: queue.collects,
             shared: queue.shared,
             ring: ring.map(|ring| HibernatedRing {
@@ -188,6 +191,7 @@ impl Shard {
             if let Some(group) = first_group(queue).filter(|_| hibernated.is_named) {
                 ring.add_group(group);
                 ring.groups[group].named_at = ring.touched;
+                ring.groups[group].has_gap = hibernated.has_gap;
             }
             self.overhead.update_ring(&queue.shared, &mut ring);
             self.registry.update_cursors(hibernated.cursors as usize, ring.groups.len());

@@ -182,6 +182,7 @@ impl Shards {
             batch: params.batch,
             wait_ms: params.wait_ms,
             since: None,
+            gaps: false,
             auto_ack: params.auto_ack,
         });
         self.command(self.owner(params.partition.unwrap_or(HOME_PARTITION)), pop)

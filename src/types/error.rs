@@ -34,11 +34,12 @@ impl PartitionBacklog {
     pub fn remedy(&self) -> &'static str {
         match self.group {
             None => {
-                "Start a consumer for the partition, give the messages a TTL, or purge the queue."
+                "Start a consumer for the partition, purge the queue, or give it a TTL (ttlMs) or \
+                 policy dropOldest."
             }
             Some(_) => {
-                "Start or add consumers in that group. If it is no longer used, delete it, or set \
-                 groupExpiresMs on the queue or in a policy."
+                "Start or add consumers in that group. If it is no longer used, delete it, or give \
+                 the queue groupExpiresMs, a TTL (ttlMs) or policy dropOldest."
             }
         }
     }
@@ -62,7 +63,7 @@ pub enum RequestError {
     #[error(
         "queue {queue:?} is full ({option} {limit}); retry after messages are consumed, or \
          configure a larger {option}{}{}",
-        if *.option == "maxSize" { "" } else { " or policy dropOldest" },
+        if *.option == "maxSize" || .backlog.is_some() { "" } else { ", policy dropOldest, a TTL or groupExpiresMs" },
         .backlog.as_ref().map(|it| format!(". {} {}", it.cause(), it.remedy())).unwrap_or_default()
     )]
     QueueFull {

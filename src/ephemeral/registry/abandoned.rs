@@ -1,14 +1,15 @@
-//! Frees what clients have left behind, oldest first, before a tenant or the broker runs out of memory.
+//! Frees what clients have left behind, oldest first, when a tenant or the broker runs out of memory.
 //!
 //! Shards list a queue when it has an abandoned cursor, or is implicit and still has messages after
 //! the idle time. A listing is only a hint: the queue is examined when its turn comes. It is then
-//! deleted if that is allowed, and otherwise its shards remove its abandoned cursors.
+//! deleted if that is allowed, and otherwise its abandoned cursors make room.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use super::{Pressure, QueueRegistry, SharedQueue, SharedTenant, lock};
+use crate::types::Shortage;
 use queen_types::{MonoTime, TenantId, limits};
 
 /// A batch ends at this many queues or messages, or at this fraction of the payload bytes in use.
@@ -16,9 +17,12 @@ const BATCH_QUEUES_MAX: usize = 32;
 const BATCH_MESSAGES_MAX: u64 = 1_000;
 const BATCH_BYTES_DIVISOR: u64 = 32;
 
-/// The longest wait for the shards to free a deleted queue, and the wait for them to remove cursors.
+/// The longest wait for the shards to free a deleted queue, and the wait for cursors to make room.
 const DELETION_WAIT_MS: u64 = 1_000;
 const CURSORS_WAIT_MS: u64 = 10;
+
+/// The listed queues that are examined for one new queue beyond `maxQueues`.
+const EXAMINED_QUEUES_MAX: usize = 1_024;
 
 const LOG_INTERVAL_MS: u64 = 10_000;
 
@@ -61,13 +65,6 @@ impl List {
             }
         }
     }
-
-    fn pop_oldest(&mut self, scope: Scope) -> Option<Arc<SharedQueue>> {
-        let mut listed = self.queues.range((scope, MonoTime::ZERO, 0)..(scope, MonoTime::NEVER, 0));
-        let queue = Arc::clone(listed.next()?.1);
-        self.remove(&queue);
-        Some(queue)
-    }
 }
 
 impl AbandonedQueues {
@@ -88,6 +85,14 @@ impl AbandonedQueues {
 
     pub(super) fn remove(&self, queue: &SharedQueue) {
         lock(&self.list).remove(queue);
+    }
+
+    fn pop_oldest(&self, scope: Scope) -> Option<Arc<SharedQueue>> {
+        let mut list = lock(&self.list);
+        let mut listed = list.queues.range((scope, MonoTime::ZERO, 0)..(scope, MonoTime::NEVER, 0));
+        let queue = Arc::clone(listed.next()?.1);
+        list.remove(&queue);
+        Some(queue)
     }
 
     pub fn total(&self, removal: Removal) -> u64 {
@@ -122,22 +127,25 @@ impl QueueRegistry {
         &self.abandoned
     }
 
-    /// Returns the scope that uses more than three quarters of a limit or has no room for `bytes`,
-    /// and its payload bytes.
-    fn shortage(&self, tenant: &SharedTenant, bytes: u64) -> Option<(Scope, u64)> {
-        // No removal helps a push that can never fit.
-        let bytes = if bytes > tenant.max_bytes().min(self.broker.cap()) { 0 } else { bytes };
-        let used = self.broker.used();
-        if !self.broker.fits(bytes.max(used / 3))
-            || self.overhead.pressure() == Some(Pressure::Severe)
+    /// Returns the scope that uses more than three quarters of its overhead, or has no room for a
+    /// push of `bytes`.
+    fn shortage(&self, tenant: &SharedTenant, bytes: u64) -> Option<(Scope, Shortage)> {
+        let is_rejected = bytes > 0
+            && self.can_ever_fit(tenant, bytes)
+            && self.check_bytes(tenant, bytes).is_err();
+        // In a broker that is three quarters full, other tenants have shrunk this one's fair share.
+        let is_broker_short = !self.broker.fits(bytes.max(self.broker.used() / 3));
+        if self.overhead.pressure() == Some(Pressure::Severe)
             || self.cursors() > limits::CURSORS_MAX / 4 * 3
         {
-            return Some((None, used));
+            Some((None, Shortage::Overhead))
+        } else if is_rejected && tenant.budget().fits(bytes) && is_broker_short {
+            Some((None, Shortage::Payload))
+        } else if tenant.overhead().pressure() == Some(Pressure::Severe) {
+            Some((Some(tenant.id()), Shortage::Overhead))
+        } else {
+            is_rejected.then_some((Some(tenant.id()), Shortage::Payload))
         }
-        let used = tenant.budget().used();
-        let is_short = self.check_bytes(tenant, bytes.max(used / 3)).is_err()
-            || tenant.overhead().pressure() == Some(Pressure::Severe);
-        is_short.then_some((Some(tenant.id()), used))
     }
 
     /// Removes a batch of abandoned state, unless shards are still freeing the last. Returns the
@@ -148,7 +156,8 @@ impl QueueRegistry {
         tenant: &SharedTenant,
         wanted_bytes: u64,
     ) -> Option<Vec<Arc<SharedQueue>>> {
-        let (scope, used_bytes) = self.shortage(tenant, wanted_bytes)?;
+        let (scope, shortage) = self.shortage(tenant, wanted_bytes)?;
+        let used_bytes = scope.map_or(self.broker.used(), |_| tenant.budget().used());
         let (last, last_at) = &mut *lock(&self.abandoned.batch);
         let is_freeing = |queue: Arc<SharedQueue>| {
             let wait_ms = if queue.is_dead() { DELETION_WAIT_MS } else { CURSORS_WAIT_MS };
@@ -162,8 +171,11 @@ impl QueueRegistry {
         while batch.len() < BATCH_QUEUES_MAX
             && messages < BATCH_MESSAGES_MAX
             && bytes <= used_bytes / BATCH_BYTES_DIVISOR
-            && let Some(queue) = self.free_oldest(now, scope)
+            && let Some(queue) = self.abandoned.pop_oldest(scope)
         {
+            if !self.delete_if_abandoned(now, &queue) {
+                queue.report_shortage(now, shortage);
+            }
             messages += queue.length();
             bytes += queue.bytes();
             batch.push(queue);
@@ -172,15 +184,26 @@ impl QueueRegistry {
         (!batch.is_empty()).then_some(batch)
     }
 
-    /// Deletes the oldest listed queue, or has its abandoned cursors removed.
+    /// Deletes the tenant's oldest abandoned queue. Its other queues lose nothing.
     #[must_use = "the shards that use the queue must be notified"]
-    pub(crate) fn free_oldest(&self, now: MonoTime, scope: Scope) -> Option<Arc<SharedQueue>> {
-        let queue = lock(&self.abandoned.list).pop_oldest(scope)?;
-        if self.remove(&queue, |queue| queue.mark_dead_if_abandoned(now, self.abandoned.idle_ms)) {
-            self.abandoned.record(now, Removal::Queues, 1, &queue);
-        } else {
-            queue.set_memory_short_at(now);
-        }
-        Some(queue)
+    pub(crate) fn delete_oldest_abandoned(
+        &self,
+        now: MonoTime,
+        tenant: TenantId,
+    ) -> Option<Arc<SharedQueue>> {
+        let mut examined = Vec::new();
+        let deleted = std::iter::from_fn(|| self.abandoned.pop_oldest(Some(tenant)))
+            .take(EXAMINED_QUEUES_MAX)
+            .inspect(|queue| examined.push(Arc::clone(queue)))
+            .find(|queue| self.delete_if_abandoned(now, queue));
+        examined.iter().for_each(|queue| self.abandoned.insert(now, queue));
+        deleted
+    }
+
+    fn delete_if_abandoned(&self, now: MonoTime, queue: &Arc<SharedQueue>) -> bool {
+        let is_deleted =
+            self.remove(queue, |it| it.mark_dead_if_abandoned(now, self.abandoned.idle_ms));
+        self.abandoned.record(now, Removal::Queues, is_deleted.into(), queue);
+        is_deleted
     }
 }

@@ -106,7 +106,8 @@ impl SharedQueue {
         if index >= limits::GROUPS_MAX {
             return Err(RequestError::QuotaExceeded {
                 text: "the queue has reached its limit of 4096 consumer groups; delete unused \
-                       groups, or set groupExpiresMs on the queue or in a policy",
+                       groups, or give the queue groupExpiresMs, a TTL (ttlMs) or policy \
+                       dropOldest, so that unused ones make room",
             });
         }
         let group = Arc::new(SharedGroup::new(name, self.group_replacements()));

@@ -174,6 +174,7 @@ impl Shard {
         let mut steps = limits::EXPIRE_STEP_MAX;
         for ring in self.rings_to_update_now(queue) {
             self.refresh_ring_within(event, ring, &mut steps);
+            self.review_cursors(event.now, ring);
             self.arm_ring(event.now, ring);
         }
     }

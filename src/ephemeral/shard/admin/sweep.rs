@@ -15,7 +15,7 @@ use crate::shard::Shard;
 use crate::shard::admin::depth::DepthScan;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
-use crate::shard::partition::{Changes, CursorEnd};
+use crate::shard::partition::Changes;
 use crate::types::{ShardOp, ShardOpResult};
 use queen_types::{MonoTime, limits};
 
@@ -143,27 +143,24 @@ impl Shard {
         }
         let known = ring.groups.len();
         let touched = ring.touched;
-        let mut needs_room = false;
         ring.remove_groups(&mut self.garbage, |cursor| {
             let group = &local.groups[cursor.id];
             // A change of the group has emptied its ready list.
             cursor.ready &= seen >= group.version;
             let is_deleted = seen < group.deleted_version;
             if !is_deleted && (cursor.is_named() || group.holds_all()) {
-                return None;
+                return false;
             }
-            if !is_deleted && cursor.in_use {
-                group.shared.end_use(touched);
+            if !is_deleted {
+                group.set_has_consumed(cursor, false);
+                if cursor.in_use {
+                    group.shared.end_use(touched);
+                }
             }
             self.overhead.add_leases(&local.shared, -i64::from(cursor.charged_bytes));
-            let is_abandoned = !is_deleted || group.shared.is_abandoned();
-            needs_room |= is_abandoned || local.is_nearly_full();
-            Some(if is_abandoned { CursorEnd::Abandoned } else { CursorEnd::GroupDeleted })
+            true
         });
         local.wildcard_groups.iter().for_each(|&group| ring.add_group(group));
-        if needs_room {
-            ring.release_inherited(|group| !local.groups[group].shared.uses_acks());
-        }
         self.overhead.update_ring(&local.shared, ring);
         self.registry.update_cursors(known, ring.groups.len());
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);

@@ -1,26 +1,35 @@
-//! Removes the cursors and queues that clients have left behind, once they are in the way.
+//! Makes room at the expense of the cursors and queues that clients have left behind.
 //!
-//! Each ring knows when its first cursor may be *abandoned*, and has a deadline for that time. An
-//! abandoned cursor stays, in case its consumer returns, until one of these happens:
+//! A *review* of a ring marks its *abandoned* cursors (see `cursor_rules`). They keep their messages,
+//! in case their consumers return, until there is a [`Shortage`]:
 //!
-//! - A push does not fit the queue. The ring is listed like one with expired messages, so the push
-//!   finds it on any shard (see `capacity`).
-//! - A deadline of the ring finds the queue nearly full.
-//! - A new group does not fit the queue.
-//! - Memory is short. The registry then picks the queues; see [`AbandonedQueues`].
+//! | Shortage | The ring is found through | Effect |
+//! |---|---|---|
+//! | A push does not fit the queue | `LocalQueue::by_expiry` | They skip what others have consumed |
+//! | It still does not fit | `LocalQueue::by_age` | An *unattended* ring drops its old messages |
+//! | A push does not fit the tenant or broker | [`AbandonedQueues`] | They skip |
+//! | Overhead is short | [`AbandonedQueues`] | They skip, and are deleted |
+//! | A group or cursor does not fit | Its queue | They skip, and are deleted |
+//!
+//! A returning consumer starts at the oldest stored message, so a cursor is deleted only once no
+//! stored message is behind it. Marks can be stale, so each of these effects starts with a review.
 //!
 //! [`AbandonedQueues`]: crate::registry::AbandonedQueues
 
 use std::sync::Arc;
 
-use crate::registry::{Hold, Removal, SharedGroup, SharedQueue};
+use super::cursor_rules::CursorRules;
+use crate::registry::{Hold, Removal, SharedQueue};
 use crate::shard::Shard;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
-use crate::shard::partition::Group;
+use crate::shard::partition::{Abandoned, Group, Progress};
 use crate::shard::queue::{QueueGroup, queue_ref};
-use crate::types::{EffectiveOptions, Policy};
-use queen_types::{MonoTime, TenantId};
+use crate::types::Shortage;
+use queen_types::{MonoTime, TenantId, limits};
+
+/// Groups and cursors that do not fit cause a review of all partitions at most this often.
+const ADMISSION_INTERVAL_MS: u64 = 1_000;
 
 /// Commands check this often whether memory is short.
 const CHECK_INTERVAL_MS: u64 = 10;
@@ -33,107 +42,201 @@ pub(crate) struct MemoryCheck {
     pub(crate) unfinished: Option<TenantId>,
 }
 
-/// Decides when the cursors of one queue are abandoned.
-#[derive(Clone, Copy)]
-struct AbandonRule {
-    now: MonoTime,
-    /// How long a cursor must be unused, if its group has only used `autoAck`. `None` means for ever.
-    auto_ack_ms: Option<u64>,
-    /// Likewise for a group that acks, which may lose only what the options allow.
-    acks_ms: Option<u64>,
-}
-
-impl AbandonRule {
-    fn new(now: MonoTime, idle_ms: u64, options: &EffectiveOptions) -> AbandonRule {
-        let auto_ack_ms = (idle_ms > 0).then_some(idle_ms);
-        let acks_ms = match options.policy {
-            Policy::DropOldest => auto_ack_ms,
-            Policy::Reject => auto_ack_ms.and(options.ttl_ms).map(|ttl_ms| ttl_ms.max(idle_ms)),
-        };
-        AbandonRule { now, auto_ack_ms, acks_ms }
-    }
-
-    fn deadline(self, group: &SharedGroup, last_use: MonoTime) -> MonoTime {
-        let unused_ms = if group.uses_acks() { self.acks_ms } else { self.auto_ack_ms };
-        unused_ms.map_or(MonoTime::NEVER, |ms| last_use.after_ms(ms))
-    }
-
-    /// The time from which the cursor is abandoned, unless it is used before.
-    fn abandoned_at(self, group: &QueueGroup, cursor: &Group) -> MonoTime {
-        let by_name = cursor.is_named().then_some(cursor.named_at);
-        let by_wildcard = group.holds_all().then(|| group.shared.last_wildcard_use(self.now));
-        let last_use = by_name.max(by_wildcard).filter(|_| !cursor.is_busy());
-        self.deadline(&group.shared, last_use.unwrap_or(self.now))
-    }
-}
-
 impl Shard {
-    fn abandon_rule(&self, now: MonoTime, queue: QueueId) -> AbandonRule {
-        AbandonRule::new(now, self.registry.abandoned().idle_ms, self.options(queue))
+    fn cursor_rules(&mut self, now: MonoTime, queue: QueueId) -> CursorRules {
+        let local = &mut self.queues[queue];
+        // Consumers cannot use their cursors during a pause.
+        let expires_ms = local.options.group_expires_ms.filter(|_| !self.registry.paused());
+        local.cursor_expiry.update(now, expires_ms);
+        CursorRules::new(now, self.registry.abandoned().idle_ms, local)
     }
 
-    /// Updates `Ring::abandoned_at`, and reports the ring's backlog. The caller must arm the ring.
+    /// Marks the ring's abandoned cursors, and reports its backlog. The caller must arm the ring.
     pub(crate) fn review_cursors(&mut self, now: MonoTime, key: RingId) {
-        let rule = self.abandon_rule(now, self.rings[key].queue);
+        let rules = self.cursor_rules(now, self.rings[key].queue);
         let ring = &mut self.rings[key];
-        let queue = &self.queues[ring.queue];
+        let queue = &mut self.queues[ring.queue];
+        let oldest_stored = ring.slots.oldest_stored().unwrap_or(u64::MAX);
+        let mut may_have_changed = ring.review_at <= now;
+        let mut review_at = if may_have_changed { MonoTime::NEVER } else { ring.review_at };
+        let mut count = 0;
+        for cursor in ring.groups.iter_mut() {
+            let group = &queue.groups[cursor.id];
+            group.set_has_consumed(cursor, oldest_stored < cursor.cursor);
+            let abandoned_at = rules.abandoned_at(group, cursor);
+            let was_abandoned = std::mem::replace(&mut cursor.is_abandoned, abandoned_at <= now);
+            may_have_changed |= cursor.is_abandoned != was_abandoned;
+            count += u16::from(cursor.is_abandoned);
+            // An abandoned cursor may be used, and then be abandoned again.
+            let next = if cursor.is_abandoned {
+                now.after_ms(self.registry.abandoned().idle_ms)
+            } else {
+                abandoned_at
+            };
+            let next = next.min(rules.expires_at(group, cursor));
+            review_at = review_at.min(next.max(now.after_ms(self.settings.ttl_tick_ms)));
+        }
+
+        if count == 0 {
+            ring.abandoned = None;
+        } else {
+            let seen_shortage_at = queue.shared.shortage_at(Shortage::Payload);
+            let new = || Box::new(Abandoned { seen_shortage_at, ..Abandoned::default() });
+            let abandoned = ring.abandoned.get_or_insert_with(new);
+            abandoned.cursors = count;
+            if may_have_changed {
+                abandoned.skip_from = Some(0);
+            }
+            let since = std::mem::replace(&mut abandoned.seen_shortage_at, seen_shortage_at);
+            abandoned.shortage = abandoned.shortage.max(queue.shared.shortage_since(since));
+        }
+
+        let oldest = ring.oldest_pushed().filter(|_| usize::from(count) == ring.groups.len());
+        let unattended_at = oldest.map_or(MonoTime::NEVER, |pushed| rules.old_at(pushed));
+        ring.is_unattended = unattended_at <= now;
+        ring.review_at = if ring.is_unattended { review_at } else { review_at.min(unattended_at) };
+        queue.index_by_age(key, ring);
         queue.report_backlog(now, self.settings.shard, ring);
-        let times = ring.groups.iter().map(|it| rule.abandoned_at(&queue.groups[it.id], it));
-        ring.abandoned_at = times.min().unwrap_or(MonoTime::NEVER);
-        if ring.abandoned_at <= now && ring.abandoned_at > queue.shared.memory_short_at() {
-            self.registry.abandoned().insert(ring.abandoned_at, &queue.shared);
+        if ring.is_unattended {
+            queue.shared.track_oldest(self.settings.shards);
+            self.publish_oldest(self.rings[key].queue);
         }
     }
 
-    /// Removes the ring's abandoned cursors. Its next refresh frees their messages.
+    /// Makes room for a shortage. What exceeds `steps` continues at the ring's next deadline.
     #[cold]
-    pub(crate) fn remove_abandoned_cursors(&mut self, event: &mut Event<'_>, key: RingId) {
-        self.sync_ring(key);
-        let (now, queue) = (event.now, self.rings[key].queue);
-        let rule = self.abandon_rule(now, queue);
+    pub(crate) fn make_room(
+        &mut self,
+        event: &mut Event<'_>,
+        key: RingId,
+        shortage: Shortage,
+        steps: &mut usize,
+    ) -> Progress {
+        self.review_cursors(event.now, key);
+        let progress =
+            self.with_ring(key, |ring, changes| ring.skip_abandoned(steps, changes)).value;
+        self.review_cursors(event.now, key);
+        *steps = steps.saturating_sub(self.rings[key].groups.len());
+        let Some(abandoned) = &mut self.rings[key].abandoned else {
+            return progress;
+        };
+        abandoned.shortage = abandoned.shortage.max(Some(shortage));
+        abandoned.is_listed = false;
+        if progress == Progress::Finished && abandoned.shortage.take() == Some(Shortage::Overhead) {
+            let deleted = self.delete_cursors(event, key, |group, cursor| {
+                let has_consumed = if group.holds_all() {
+                    group.shared.has_consumed()
+                } else {
+                    cursor.has_consumed
+                };
+                cursor.is_abandoned && !has_consumed
+            });
+            let queue = &self.queues[self.rings[key].queue].shared;
+            self.registry.abandoned().record(event.now, Removal::Cursors, deleted, queue);
+        }
+        progress
+    }
+
+    /// Drops the old messages of the unattended rings of a full queue, if its rules allow that.
+    /// Returns another shard that may have some.
+    #[cold]
+    pub(crate) fn drop_unattended(
+        &mut self,
+        now: MonoTime,
+        queue: QueueId,
+        steps: &mut usize,
+    ) -> Option<u16> {
+        let rules = self.cursor_rules(now, queue);
+        let is_old = |pushed| rules.old_at(pushed) <= now;
+        let next_ring = |shard: &Shard| shard.queues[queue].oldest().filter(|&(at, _)| is_old(at));
         let local = &self.queues[queue];
-        let (mut removed, mut has_wildcard) = (0, false);
+        let remote =
+            local.shared.oldest_elsewhere(self.settings.shard).filter(|&(_, at)| is_old(at));
+        if (next_ring(self).is_none() && remote.is_none()) || !rules.may_drop_old(local) {
+            return None;
+        }
+        while let Some((_, key)) = next_ring(self).filter(|_| *steps > 0) {
+            self.sync_ring(key);
+            self.review_cursors(now, key);
+            if self.rings[key].is_unattended {
+                self.with_ring(key, |ring, changes| ring.drop_old(is_old, steps, changes));
+            }
+            *steps = steps.saturating_sub(1 + self.rings[key].groups.len());
+            self.arm_ring(now, key);
+        }
+        remote.map(|(shard, _)| shard)
+    }
+
+    /// Deletes the ring's cursors that have been unused for `groupExpiresMs`.
+    pub(crate) fn expire_cursors(&mut self, event: &mut Event<'_>, key: RingId) {
+        let (now, queue) = (event.now, self.rings[key].queue);
+        if self.options(queue).group_expires_ms.is_some() {
+            let rules = self.cursor_rules(now, queue);
+            self.delete_cursors(event, key, |group, cursor| rules.expires_at(group, cursor) <= now);
+        }
+    }
+
+    /// Releases the holds behind the selected cursors, and returns the number of cursors that end.
+    fn delete_cursors(
+        &mut self,
+        event: &mut Event<'_>,
+        key: RingId,
+        select: impl Fn(&QueueGroup, &Group) -> bool,
+    ) -> u64 {
+        let (now, queue) = (event.now, self.rings[key].queue);
+        let local = &self.queues[queue];
+        let (mut deleted, mut has_wildcard) = (0, false);
         for cursor in self.rings[key].groups.iter_mut() {
             let group = &local.groups[cursor.id];
-            if rule.abandoned_at(group, cursor) > now {
+            if !select(group, cursor) {
                 continue;
             }
             if cursor.is_named() {
                 cursor.named_at = MonoTime::NEVER;
-                removed += local.shared.release_hold(now, &group.shared, Hold::Partition);
+                deleted += local.shared.release_hold(now, &group.shared, Hold::Partition);
             }
             if group.holds_all() {
                 has_wildcard = true;
-                removed += local.shared.release_hold(now, &group.shared, Hold::All);
+                deleted += local.shared.release_hold(now, &group.shared, Hold::All);
             }
         }
-        self.registry.abandoned().record(now, Removal::Cursors, removed, &local.shared);
         if has_wildcard {
             self.send_refresh(event, &local.queue_ref(), local.shared.shards());
             self.sync_replaced_groups(event, queue);
         }
         self.apply_queue_changes(key);
-        self.review_cursors(now, key);
+        deleted
     }
 
-    /// Deletes the groups whose cursors are all abandoned. Returns whether there were any.
+    /// Deletes abandoned groups to admit another group or cursor. Returns whether there were any.
+    /// Those that have to skip first follow at the deadlines of their rings.
+    #[cold]
     pub(crate) fn delete_abandoned_groups(
         &mut self,
         event: &mut Event<'_>,
         queue: QueueId,
     ) -> bool {
-        let (now, rule) = (event.now, self.abandon_rule(event.now, queue));
+        if self.queues[queue].partitions.len() >= limits::PARTITIONS_MAX {
+            return false;
+        }
+        let (now, rules) = (event.now, self.cursor_rules(event.now, queue));
         let shared = Arc::clone(&self.queues[queue].shared);
-        let mut cursors = 0;
+        let (mut cursors, mut must_skip) = (0, false);
         let deleted = shared.delete_groups(|group| {
-            let is_abandoned = rule.deadline(group, group.last_use(now)) <= now;
-            if is_abandoned {
-                cursors += group.cursors(shared.partitions()) as u64;
-                group.mark_abandoned();
+            let is_abandoned = rules.is_abandoned(group);
+            if !is_abandoned || group.has_consumed() {
+                must_skip |= is_abandoned;
+                return false;
             }
-            is_abandoned
+            cursors += group.cursors(shared.partitions()) as u64;
+            true
         });
-        if deleted > 0 {
+        must_skip &= shared.shortage_at(Shortage::Overhead).after_ms(ADMISSION_INTERVAL_MS) <= now;
+        if must_skip {
+            shared.report_shortage(now, Shortage::Overhead);
+            self.reload_options(event, queue);
+        }
+        if deleted > 0 || must_skip {
             self.registry.abandoned().record(now, Removal::Cursors, cursors, &shared);
             self.send_refresh(event, &queue_ref(&shared), shared.shards());
             self.sync_replaced_groups(event, queue);
@@ -141,7 +244,7 @@ impl Shard {
         deleted > 0
     }
 
-    /// Removes some abandoned state if the tenant or the broker is short of memory, or has no room
+    /// Removes some abandoned state if the tenant or the broker is short of overhead, or has no room
     /// for `bytes` of payloads. Returns whether memory is about to be freed.
     #[cold]
     pub(crate) fn free_memory(

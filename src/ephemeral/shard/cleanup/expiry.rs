@@ -16,7 +16,7 @@ use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::{Progress, Ring};
 use crate::shard::queue::LocalQueue;
 use crate::shard::{Effect, Shard};
-use crate::types::Tier;
+use crate::types::{Policy, Shortage, Tier};
 use queen_types::{MonoTime, limits};
 
 /// The pause after expiry has reached the work limit of one event. Without it, every request would
@@ -136,13 +136,7 @@ impl Shard {
         key: RingId,
         steps: &mut usize,
     ) -> Progress {
-        let Ring { queue, abandoned_at, .. } = self.rings[key];
-        let local = &self.queues[queue];
-        if abandoned_at <= event.now
-            && (abandoned_at <= local.shared.memory_short_at() || local.is_nearly_full())
-        {
-            self.remove_abandoned_cursors(event, key);
-        }
+        let queue = self.rings[key].queue;
         let before = *steps;
         let mut progress = self.refresh_ring_within(event, key, steps);
         self.expiry_steps += (before - *steps) as u64;
@@ -153,6 +147,12 @@ impl Shard {
                 self.with_ring(key, |ring, _| ring.slots.free_old_lingering(is_old, steps)).value;
         }
         self.publish_ring_use(event.now, key);
+        if let Some(shortage) =
+            self.rings[key].shortage().filter(|_| progress == Progress::Finished)
+        {
+            progress = self.make_room(event, key, shortage, steps);
+        }
+        self.expire_cursors(event, key);
         if progress == Progress::OutOfSteps {
             return Progress::OutOfSteps;
         }
@@ -194,10 +194,11 @@ impl Shard {
         touched.after_ms(self.settings.linger_ms.max(1_000))
     }
 
-    /// Ensures that the ring's deadline is no later than its shrink time.
+    /// Ensures that the ring's deadline is no later than its shrink time, and that a push finds
+    /// the messages which abandoned cursors can skip.
     pub(crate) fn arm_shrinking(&mut self, now: MonoTime, key: RingId) {
-        let armed = self.rings[key].armed;
-        if armed.is_none_or(|at| at > self.shrink_at(now)) {
+        let ring = &self.rings[key];
+        if ring.armed.is_none_or(|at| at > self.shrink_at(now)) || ring.may_skip() {
             self.arm_ring(now, key);
         }
     }
@@ -206,21 +207,25 @@ impl Shard {
     /// wake-up is cheaper than rescheduling on every lease.
     pub(crate) fn arm_ring(&mut self, now: MonoTime, key: RingId) {
         let ring = &self.rings[key];
-        let Ring { queue, touched, armed, abandoned_at, .. } = *ring;
+        let Ring { queue, touched, armed, review_at, .. } = *ring;
         let can_shrink = ring.can_shrink();
         let is_empty = ring.slots.live() == 0;
         let ring_options = self.ring_options(queue);
         let ring = &mut self.rings[key];
-        let mut at = ring.next_lease_end();
+        let mut at = ring.next_lease_end().min(review_at);
         let expiry = ring.next_expiry(ring_options);
         let mut can_free_at = expiry;
-        if abandoned_at > now || abandoned_at <= self.queues[queue].shared.memory_short_at() {
-            at = at.min(abandoned_at);
+        let indexed_expiry = ring.indexed_expiry;
+        if ring.shortage().is_some() {
+            at = now;
         }
-        if abandoned_at <= now && !is_empty {
-            can_free_at = expiry.min(abandoned_at);
+        if ring.may_skip() {
+            self.list_for_shortage(now, key);
+            if !is_empty && self.options(queue).policy == Policy::Reject {
+                can_free_at = MonoTime::ZERO;
+            }
         }
-        if can_free_at != ring.indexed_expiry {
+        if can_free_at != indexed_expiry {
             self.index_by_expiry(key, can_free_at);
         }
         if expiry < at {
@@ -240,6 +245,19 @@ impl Shard {
         let at = at.min(horizon);
         if armed.is_none_or(|armed| at < armed) {
             self.set_ring_deadline(key, at);
+        }
+    }
+
+    /// Lets a shortage of the tenant or the broker find the ring's abandoned cursors.
+    fn list_for_shortage(&mut self, now: MonoTime, key: RingId) {
+        let queue = self.rings[key].queue;
+        // A shortage restores a hibernated queue, which must not list it again.
+        if !self.can_hibernate(queue)
+            && let Some(abandoned) =
+                self.rings[key].abandoned.as_mut().filter(|it| it.shortage.is_none())
+            && !std::mem::replace(&mut abandoned.is_listed, true)
+        {
+            self.registry.abandoned().insert(now, &self.queues[queue].shared);
         }
     }
 
@@ -348,9 +366,10 @@ impl Shard {
             return;
         }
         let shared = &self.queues[key].shared;
+        let shortage_at = shared.shortage_at(Shortage::Payload);
         // Examining a listed queue can cause this deadline, which must not list it again at once.
-        let is_examined = self.collection_at(shared.memory_short_at()) > event.now
-            && shared.memory_short_at() >= self.collection_at(touched);
+        let is_examined = self.collection_at(shortage_at) > event.now
+            && shortage_at >= self.collection_at(touched);
         if is_due && !is_examined && shared.length() > 0 {
             self.registry.abandoned().insert(self.collection_at(touched), shared);
             self.memory_check.unfinished = Some(shared.tenant().id());

@@ -1,6 +1,7 @@
 //! Deadlines, and the removal of expired or unused messages, groups and queues.
 
 pub(super) mod abandoned;
+mod cursor_rules;
 pub(super) mod deadlines;
 pub(super) mod expiry;
 pub(super) mod linger;

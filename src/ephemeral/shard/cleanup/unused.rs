@@ -25,19 +25,19 @@ use queen_types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
 
 /// An expiry period, and the time before which idleness does not count.
 #[derive(Clone, Copy, Debug, Default)]
-struct Period {
+pub(crate) struct Period {
     ms: Option<u64>,
     since: MonoTime,
 }
 
 impl Period {
-    fn update(&mut self, now: MonoTime, ms: Option<u64>) {
+    pub(super) fn update(&mut self, now: MonoTime, ms: Option<u64>) {
         if self.ms != ms {
             *self = Period { ms, since: now };
         }
     }
 
-    fn end(self, last_use: MonoTime) -> MonoTime {
+    pub(super) fn end(self, last_use: MonoTime) -> MonoTime {
         self.ms.map_or(MonoTime::NEVER, |ms| last_use.max(self.since).after_ms(ms))
     }
 }

@@ -117,7 +117,7 @@ mod tests {
     fn groups_are_found_whichever_ids_are_missing() {
         let mut cursors = Cursors::default();
         for index in [4_000, 0, 2, 1, 7] {
-            cursors.insert(Group::new(GroupId::from_index(index), index as u64, 4_000, 0));
+            cursors.insert(Group::new(GroupId::from_index(index), index as u64, 0));
         }
         cursors.retain(|group| group.cursor != 1);
         let found = (0..4_096).filter_map(|index| cursors.find(GroupId::from_index(index)));

@@ -20,8 +20,10 @@ pub(crate) struct Group {
     pub(crate) named_at: MonoTime,
     /// Every message below this sequence number has been delivered at least once, or removed.
     pub(crate) cursor: u64,
-    /// The ring's tail when the cursor was added. The group has *inherited* the earlier messages.
-    pub(crate) joined_at: u64,
+    /// As of the ring's last review.
+    pub(crate) is_abandoned: bool,
+    /// Whether a message that the group has received may still be stored.
+    pub(crate) has_consumed: bool,
     /// Live messages at or above the cursor.
     pub(crate) unread: u64,
     /// Messages dropped before this group consumed them, which the shard has not published yet.
@@ -45,12 +47,13 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    pub(crate) fn new(id: GroupId, cursor: u64, tail: u64, unread: u64) -> Group {
+    pub(crate) fn new(id: GroupId, cursor: u64, unread: u64) -> Group {
         Group {
             id,
             named_at: MonoTime::NEVER,
             cursor,
-            joined_at: tail,
+            is_abandoned: false,
+            has_consumed: false,
             unread,
             skipped: 0,
             has_other_loss: false,

@@ -25,7 +25,7 @@ mod ttl_index;
 pub(crate) use self::garbage::Garbage;
 pub(crate) use self::group::Group;
 pub(crate) use self::operation::{
-    Changes, CursorEnd, Progress, ResponseSize, RingOptions, TakeLimits, TakeParams,
+    Changes, Progress, ResponseSize, RingOptions, TakeLimits, TakeParams,
 };
-pub(crate) use self::ring::{Ring, RingCheckpoint};
+pub(crate) use self::ring::{Abandoned, Ring, RingCheckpoint};
 pub(crate) use self::slots::{LingerTotal, SlotState};

@@ -89,14 +89,6 @@ pub(crate) enum Progress {
     OutOfSteps,
 }
 
-/// Why a cursor is removed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CursorEnd {
-    GroupDeleted,
-    /// The messages that this frees count as dropped.
-    Abandoned,
-}
-
 /// Side effects of a ring operation, for the shard to apply.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {

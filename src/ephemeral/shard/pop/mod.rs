@@ -219,6 +219,8 @@ impl Shard {
                 ring.groups.len() - before
             });
             self.registry.update_cursors(0, added.value);
+            self.review_cursors(event.now, ring);
+            self.arm_ring(event.now, ring);
         }
         Ok(RingSelector { queue, ring, group })
     }
@@ -296,6 +298,11 @@ impl Shard {
             ring.touched = event.now;
             ring.take(event.now, ring_options, take, &mut left, delivered, changes);
         });
+        if !delivered.is_empty() {
+            let ring = &mut self.rings[ring];
+            self.queues[ring.queue].groups[take.group]
+                .set_has_consumed(&mut ring.groups[take.group], true);
+        }
         event.pop_steps = left.steps;
         event.response_size = left.size;
         self.publish_use(event.now, ring, take.group);

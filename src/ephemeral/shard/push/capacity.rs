@@ -3,7 +3,7 @@
 //! `push` calls [`Shard::reserve`], and stores the messages if that succeeds.
 //!
 //! A push must fit the queue's `maxLength` and `maxBytes`, and the byte *budgets* of the tenant and
-//! the broker. A full queue first removes expired messages and abandoned cursors, then
+//! the broker. A full queue first removes expired messages and those of abandoned cursors, then
 //! applies its overflow policy; see `eviction` for `dropOldest`. If expired messages on another shard
 //! could prevent a rejection, the push asks that shard to remove them and blocks (see `blocked_pushes`).
 
@@ -12,7 +12,9 @@ use crate::shard::Shard;
 use crate::shard::event::Event;
 use crate::shard::keys::QueueId;
 use crate::shard::partition::Progress;
-use crate::types::{Amount, EffectiveOptions, ExpireRequest, Phase, Policy, Push, ShardMessage};
+use crate::types::{
+    Amount, EffectiveOptions, ExpireRequest, Phase, Policy, Push, ShardMessage, Shortage,
+};
 use queen_types::RequestError;
 use queen_types::limits::EXPIRE_STEP_MAX;
 
@@ -122,7 +124,10 @@ impl Shard {
         needed: &mut CapacityRequest,
     ) -> Result<ReserveOutcome, RequestError> {
         if self.check_budgets(queue, needed.bytes).is_err() {
-            if self.reclaim_expired(event, queue, needed) {
+            let tenant = self.queues[queue].shared.tenant();
+            if self.registry.can_ever_fit(tenant, needed.bytes)
+                && self.reclaim_expired(event, queue, needed)
+            {
                 return Ok(ReserveOutcome::Blocked);
             }
             self.reject_early(queue, needed)?;
@@ -199,18 +204,42 @@ impl Shard {
         queue: QueueId,
         needed: &mut CapacityRequest,
     ) -> bool {
-        let fits = self.expire_until_fits(event, queue, needed.amount(), &mut needed.steps);
-        if !fits && needed.steps == 0 {
-            return true;
-        }
-        let remote = self.queues[queue].shared.expired_elsewhere(self.settings.shard, event.now);
-        let Some(shard) = remote.filter(|_| !fits) else {
+        let remote = self.free_capacity(event, queue, needed.amount(), &mut needed.steps);
+        if self.fits(queue, needed.amount()) {
             return false;
+        }
+        let Some(shard) = remote.filter(|_| needed.steps > 0) else {
+            return needed.steps == 0;
         };
         let queue = self.queues[queue].queue_ref();
         let request = ExpireRequest { queue, token: needed.token, needed: needed.amount() };
         event.send(shard, ShardMessage::Expire(request));
         true
+    }
+
+    /// Frees local messages for a push. Returns the shard to ask next, if that was not enough.
+    fn free_capacity(
+        &mut self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        needed: Amount,
+        steps: &mut usize,
+    ) -> Option<u16> {
+        self.expire_until_fits(event, queue, needed, steps);
+        let remote = self.queues[queue].shared.expired_elsewhere(self.settings.shard, event.now);
+        if remote.is_some() || !self.rejects(queue, needed) {
+            return remote;
+        }
+        self.drop_unattended(event.now, queue, steps)
+    }
+
+    /// Whether the push would get `queue_full`.
+    fn rejects(&self, queue: QueueId, needed: Amount) -> bool {
+        self.options(queue).policy == Policy::Reject && !self.fits_queue(queue, needed)
+    }
+
+    fn fits(&self, queue: QueueId, needed: Amount) -> bool {
+        self.fits_queue(queue, needed) && self.check_budgets(queue, needed.bytes).is_ok()
     }
 
     /// Rejects a push that exceeds a budget before it reserves queue capacity. Even a brief
@@ -219,8 +248,7 @@ impl Shard {
         let Err(err) = self.check_budgets(queue, needed.bytes) else {
             return Ok(());
         };
-        if self.options(queue).policy == Policy::Reject && !self.fits_queue(queue, needed.amount())
-        {
+        if self.rejects(queue, needed.amount()) {
             return Err(self.full_error(queue, needed));
         }
         Err(err)
@@ -231,7 +259,7 @@ impl Shard {
         shared.full_error(self.options(queue), shared.bytes() + needed.bytes)
     }
 
-    /// Expires overdue messages until another shard's push fits.
+    /// Frees messages until another shard's push fits.
     pub(crate) fn on_expire_request(
         &mut self,
         event: &mut Event<'_>,
@@ -240,7 +268,7 @@ impl Shard {
     ) {
         if let Some(queue) = self.find_generation(event, &request.queue) {
             let mut steps = request.needed.messages as usize + EXTRA_REMOVAL_STEPS;
-            self.expire_until_fits(event, queue, request.needed, &mut steps);
+            self.free_capacity(event, queue, request.needed, &mut steps);
             self.publish_oldest(queue);
         }
         event.send(from, ShardMessage::ExpireDone { token: request.token });
@@ -270,32 +298,33 @@ impl Shard {
         self.registry.check_bytes(self.queues[queue].shared.tenant(), bytes)
     }
 
-    /// Expires local messages until a push fits, and returns whether it does. Visits only the rings
-    /// that may have some.
+    /// Expires local messages, and has abandoned cursors skip, until a push fits. Visits only the
+    /// rings in which that may free some.
     pub(super) fn expire_until_fits(
         &mut self,
         event: &mut Event<'_>,
         queue: QueueId,
         needed: Amount,
         steps: &mut usize,
-    ) -> bool {
-        while !self.fits_queue(queue, needed) || self.check_budgets(queue, needed.bytes).is_err() {
-            let Some((_, ring)) = self.queues[queue]
-                .by_expiry
-                .first()
-                .filter(|&(at, _)| at <= event.now && *steps > 0)
-            else {
-                return false;
-            };
-            if self.rings[ring].abandoned_at <= event.now {
-                self.remove_abandoned_cursors(event, ring);
+    ) {
+        while !self.fits(queue, needed)
+            && let Some((at, ring)) = self.queues[queue].by_expiry.first()
+            && at <= event.now
+            && *steps > 0
+        {
+            let mut progress = self.refresh_ring_within(event, ring, steps);
+            if progress == Progress::Finished
+                && self.rings[ring].may_skip()
+                && self.options(queue).policy == Policy::Reject
+                && !self.fits(queue, needed)
+            {
+                progress = self.make_room(event, ring, Shortage::Payload, steps);
             }
-            *steps = match self.refresh_ring_within(event, ring, steps) {
+            *steps = match progress {
                 Progress::Finished => steps.saturating_sub(1),
                 Progress::OutOfSteps => 0,
             };
             self.arm_ring(event.now, ring);
         }
-        true
     }
 }

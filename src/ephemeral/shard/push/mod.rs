@@ -178,7 +178,12 @@ impl Shard {
             // The tenant's defaults may have given a new queue lower limits.
             None => self
                 .check_fits_empty(Some(queue), name, needed.messages, needed.bytes)
-                .and_then(|()| self.check_partition_fits(queue)),
+                .and_then(|()| match self.check_partition_fits(queue) {
+                    Err(_) if self.delete_abandoned_groups(event, queue) => {
+                        self.check_partition_fits(queue)
+                    }
+                    result => result,
+                }),
         };
         let reserved = fits.and_then(|()| self.reserve(event, queue, needed));
         let is_overdrawn = match reserved {

@@ -129,7 +129,7 @@ impl Shard {
         let shared_tenant = self.tenants.get(&self.registry, tenant)?;
         let shard = self.settings.shard;
         while shared_tenant.queues().used() == shared_tenant.max_queues()
-            && let Some(queue) = self.registry.free_oldest(event.now, Some(tenant))
+            && let Some(queue) = self.registry.delete_oldest_abandoned(event.now, tenant)
         {
             self.refresh_everywhere(event, &queue);
         }
@@ -252,11 +252,12 @@ impl Shard {
 
     /// Removes one empty, idle ring of a live queue.
     pub(crate) fn collect_ring(&mut self, now: MonoTime, key: RingId) {
-        let ring = &self.rings[key];
+        let ring = &mut self.rings[key];
         assert!(ring.is_idle());
         let queue = &mut self.queues[ring.queue];
-        for cursor in ring.groups.iter() {
+        for cursor in ring.groups.iter_mut() {
             let group = &mut queue.groups[cursor.id];
+            group.set_has_consumed(cursor, false);
             group.stale += u32::from(cursor.ready);
             if cursor.is_named() {
                 queue.shared.release_hold(now, &group.shared, Hold::Partition);

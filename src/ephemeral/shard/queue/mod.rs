@@ -15,9 +15,10 @@ use smallvec::SmallVec;
 
 use self::partition_map::PartitionMap;
 use self::ring_index::RingIndex;
+use super::cleanup::unused::Period;
 use super::collections::per_group::PerGroup;
 use super::keys::{RingId, RingRef, WaiterId};
-use super::partition::Ring;
+use super::partition::{Group, Ring};
 use super::traffic::LocalTraffic;
 use crate::registry::{GroupScope, QueueRemoved, SharedGroup, SharedQueue};
 use crate::types::{EffectiveOptions, GroupId, Policy, QueueRef};
@@ -71,6 +72,14 @@ impl QueueGroup {
         self.scope == GroupScope::All
     }
 
+    /// Sets [`Group::has_consumed`], which the group counts across shards.
+    #[inline]
+    pub(crate) fn set_has_consumed(&self, cursor: &mut Group, has_consumed: bool) {
+        if std::mem::replace(&mut cursor.has_consumed, has_consumed) != has_consumed {
+            self.shared.add_consuming_cursors(if has_consumed { 1 } else { -1 });
+        }
+    }
+
     /// Whether this is a later state of the group `old`, which has not been deleted.
     pub(crate) fn continues(&self, old: &QueueGroup) -> bool {
         Arc::ptr_eq(&self.shared, &old.shared) && !self.is_deleted()
@@ -92,6 +101,8 @@ pub(crate) struct LocalQueue {
     /// Cached copy of the shared options, as of `config_version`.
     pub(crate) options: EffectiveOptions,
     pub(crate) config_version: u32,
+    /// `groupExpiresMs`, as it applies to single cursors.
+    pub(crate) cursor_expiry: Period,
     pub(crate) partitions: PartitionMap,
     pub(crate) groups: PerGroup<QueueGroup>,
     /// The groups that hold all partitions, sorted. Only they have ready lists.
@@ -103,7 +114,8 @@ pub(crate) struct LocalQueue {
     /// The rings in which a TTL or an abandoned cursor will let a push free messages, by a lower
     /// bound on that time.
     pub(crate) by_expiry: RingIndex,
-    /// With `dropOldest`, the rings that have live messages, by the push time of the oldest one.
+    /// The rings whose oldest message a full queue may drop, by its push time: all of them with
+    /// `dropOldest`, and otherwise the unattended ones.
     pub(crate) by_age: RingIndex,
     /// The `version` of the last reset or overflow policy change. `by_age` is complete once all
     /// rings have reached it.
@@ -160,6 +172,7 @@ impl LocalQueue {
             home,
             options,
             config_version,
+            cursor_expiry: Period::default(),
             partitions: PartitionMap::None,
             groups: PerGroup::new(),
             wildcard_groups: SmallVec::new(),
@@ -198,8 +211,8 @@ impl LocalQueue {
     #[inline]
     pub(crate) fn index_by_age(&mut self, key: RingId, ring: &mut Ring) {
         let oldest = match self.options.policy {
-            Policy::DropOldest => ring.oldest_pushed().unwrap_or(MonoTime::NEVER),
-            Policy::Reject => MonoTime::NEVER,
+            Policy::Reject if !ring.is_unattended => MonoTime::NEVER,
+            _ => ring.oldest_pushed().unwrap_or(MonoTime::NEVER),
         };
         let before = std::mem::replace(&mut ring.indexed_age, oldest);
         if before != oldest {
@@ -213,7 +226,7 @@ impl LocalQueue {
     }
 
     /// Whether more than three quarters of a limit are used at which pushes are rejected.
-    pub(crate) fn is_nearly_full(&self) -> bool {
+    fn is_nearly_full(&self) -> bool {
         let EffectiveOptions { policy, max_length, max_bytes, .. } = self.options;
         let exceeds = |used: u64, limit: u64| used > limit - limit.div_ceil(4);
         policy == Policy::Reject
@@ -224,8 +237,10 @@ impl LocalQueue {
     /// Reports the backlog of a ring, if the queue is or has been nearly full.
     pub(crate) fn report_backlog(&self, now: MonoTime, shard: u16, ring: &mut Ring) {
         if self.is_nearly_full() || self.shared.has_backlog_reports() {
-            let slowest =
-                ring.groups.iter().max_by_key(|it| ring.pending(it) + it.lease_count() as u64);
+            let slowest = ring
+                .groups
+                .iter()
+                .max_by_key(|it| (ring.pending(it) + it.lease_count() as u64, !it.is_abandoned));
             let backlog = PartitionBacklog {
                 partition: Arc::clone(&ring.partition),
                 messages: ring.slots.live(),

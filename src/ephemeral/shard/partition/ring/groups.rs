@@ -10,7 +10,6 @@
 use super::{Changes, Garbage, Progress, Ring, RingOptions};
 use crate::shard::partition::cursors::Cursors;
 use crate::shard::partition::group::Group;
-use crate::shard::partition::operation::CursorEnd;
 use crate::types::GroupId;
 use queen_types::lower_limit;
 
@@ -46,23 +45,14 @@ impl GroupIndex {
         let unsettled = self.unsettled.iter().filter(|&&id| groups[id].needs(sequence));
         (unread + unsettled.count()) as u16
     }
-
-    /// Whether a group has the message leased or awaiting redelivery.
-    fn is_held(&self, groups: &Cursors, sequence: u64) -> bool {
-        let mut unsettled = self.unsettled.iter().map(|&id| &groups[id]);
-        unsettled.any(|group| group.cursor > sequence && group.needs(sequence))
-    }
 }
 
 impl Ring {
     /// Starts a group at the oldest stored message, unless it has a cursor.
     pub(crate) fn add_group(&mut self, id: GroupId) {
         if self.groups.find(id).is_none() {
-            let tail = self.slots.tail();
-            let cursor = self.slots.oldest_stored().unwrap_or(tail);
-            self.groups.insert(Group::new(id, cursor, tail, self.slots.live()));
-            // It may be a group that acks.
-            self.inherited_below = 0;
+            let cursor = self.slots.oldest_stored().unwrap_or(self.slots.tail());
+            self.groups.insert(Group::new(id, cursor, self.slots.live()));
         }
     }
 
@@ -84,39 +74,25 @@ impl Ring {
     pub(crate) fn remove_groups(
         &mut self,
         garbage: &mut Garbage,
-        mut select: impl FnMut(&mut Group) -> Option<CursorEnd>,
+        mut select: impl FnMut(&mut Group) -> bool,
     ) {
         let before = self.groups.len();
-        self.is_recount_for_abandoned &= !self.recount.is_empty();
         self.groups.retain(|group| {
-            let Some(end) = select(group) else {
+            if !select(group) {
                 return true;
-            };
+            }
             assert!(group.waiters.is_empty());
             group.reset(0, garbage);
-            self.is_recount_for_abandoned |= end == CursorEnd::Abandoned;
             false
         });
         if self.groups.len() == before {
             return;
         }
-        self.inherited_below = 0;
         let expiring = self.expiring.keys().next().copied();
         if let Some(oldest) = lower_limit(self.slots.oldest_live(), expiring) {
             self.recount = oldest..self.slots.tail();
+            self.note_needed_by(oldest, 0);
         }
-    }
-
-    /// Makes the recount that follows a removal retire a consumed message, if each group that still
-    /// needs it has inherited it, and `allows_loss` is true for that group.
-    ///
-    /// A group starts at the oldest message. Visitors that leave without catching up would otherwise
-    /// pass one backlog on to each other for ever.
-    pub(crate) fn release_inherited(&mut self, allows_loss: impl Fn(GroupId) -> bool) {
-        let first_owed = |group: &Group| {
-            if allows_loss(group.id) { group.cursor.max(group.joined_at) } else { group.cursor }
-        };
-        self.inherited_below = self.groups.iter().map(first_owed).min().unwrap_or(0);
     }
 
     /// Corrects the counts of the messages in `Ring::recount`.
@@ -147,18 +123,7 @@ impl Ring {
             let sequence = self.slots.first_stored_in(from..end).unwrap_or(end);
             self.recount.start = sequence + 1;
             self.recount_leases(&index, sequence, changes);
-            let mut consumed_by = self.group_count() - index.count_needing(&self.groups, sequence);
-            if sequence < self.inherited_below
-                && (1..self.group_count()).contains(&consumed_by)
-                && self.slots.is_live(sequence)
-                && !index.is_held(&self.groups, sequence)
-            {
-                // The groups can still read it while it lingers.
-                *steps = steps.saturating_sub(self.removal_steps());
-                let behind = self.groups.iter_mut().filter(|group| group.cursor <= sequence);
-                behind.for_each(|group| group.unread -= 1);
-                consumed_by = self.group_count();
-            }
+            let consumed_by = self.group_count() - index.count_needing(&self.groups, sequence);
             self.set_consumed(sequence, consumed_by, options, changes);
         }
         Progress::Finished
@@ -191,7 +156,6 @@ impl Ring {
             groups => consumed_by == groups,
         };
         if is_done {
-            changes.dropped.abandoned += u64::from(self.is_recount_for_abandoned);
             self.retire(sequence, options, changes);
         }
     }

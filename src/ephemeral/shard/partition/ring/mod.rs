@@ -9,6 +9,7 @@
 //! which `Shard::with_ring` applies. A `steps` argument is the work that an operation may still do,
 //! in units of about one freed message.
 
+mod abandoned;
 mod groups;
 mod ttl;
 
@@ -18,6 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub(crate) use self::abandoned::Abandoned;
 use super::cursors::Cursors;
 use super::dropped::Dropped;
 use super::garbage::Garbage;
@@ -60,13 +62,11 @@ pub(crate) struct Ring {
     pub(crate) groups: Cursors,
     /// Messages whose `consumed_by` or [`Expiring::leases`] may include deleted groups.
     recount: Range<u64>,
-    /// Whether the recount follows the removal of an abandoned cursor.
-    is_recount_for_abandoned: bool,
-    /// The recount retires the messages below this that any group has consumed. See
-    /// [`Ring::release_inherited`].
-    inherited_below: u64,
-    /// A lower bound on the time from which a cursor is abandoned, as of the ring's last deadline.
-    pub(crate) abandoned_at: MonoTime,
+    /// When a cursor may next be abandoned or expire, or the ring become unattended.
+    pub(crate) review_at: MonoTime,
+    pub(crate) abandoned: Option<Box<Abandoned>>,
+    /// Whether the last review found old messages in an implicit queue, and no cursor in use.
+    pub(crate) is_unattended: bool,
     /// From this sequence number on, every message that awaits redelivery is live.
     live_redeliveries_from: u64,
     /// Messages pushed before this time have expired under an earlier queue TTL.
@@ -108,9 +108,9 @@ impl Ring {
             charged_bytes: 0,
             groups: Cursors::default(),
             recount: 0..0,
-            is_recount_for_abandoned: false,
-            inherited_below: 0,
-            abandoned_at: MonoTime::NEVER,
+            review_at: MonoTime::NEVER,
+            abandoned: None,
+            is_unattended: false,
             live_redeliveries_from: 0,
             expired_before: MonoTime::ZERO,
             indexed_expiry: MonoTime::NEVER,
@@ -394,6 +394,7 @@ impl Ring {
             return;
         };
         if consumed_by < self.group_count() {
+            self.note_needed_by(sequence, self.group_count() - consumed_by);
             return;
         }
         if self.recount.contains(&sequence) {
@@ -595,29 +596,32 @@ impl Ring {
         self.dropped.record(sequence);
     }
 
-    /// Evicts the oldest live message and returns its size. Its leases and redeliveries are
-    /// cancelled, and groups that had not received it count it as skipped.
-    pub(crate) fn evict_oldest(&mut self, changes: &mut Changes) -> Option<u64> {
-        let sequence = self.slots.oldest_live()?;
+    pub(crate) fn evict_oldest(&mut self, changes: &mut Changes) {
+        if let Some(sequence) = self.slots.oldest_live() {
+            self.drop_live(sequence, changes);
+            self.record_drop(sequence);
+            changes.dropped.bounds += 1;
+        }
+    }
+
+    /// Frees a live message. Its leases and redeliveries are cancelled, and groups that had not
+    /// received it, or are abandoned, count it as skipped.
+    fn drop_live(&mut self, sequence: u64, changes: &mut Changes) {
         for group in self.groups.iter_mut() {
             if group.cursor <= sequence {
                 group.unread -= 1;
                 group.skipped += 1;
             } else if let Some(attempts) = group.redeliveries.remove(&sequence) {
                 // Without an attempt, its only response was never written.
-                group.skipped += u64::from(attempts == 0);
+                group.skipped += u64::from(attempts == 0 || group.is_abandoned);
                 group.has_other_loss = true;
             } else {
                 group.has_other_loss |= group.remove_lease(sequence).is_some();
             }
         }
         self.groups.has_losses = true;
-        let bytes = self.slots.free_live(sequence);
-        self.record_drop(sequence);
         changes.released += 1;
-        changes.released_bytes += bytes;
-        changes.dropped.bounds += 1;
-        Some(bytes)
+        changes.released_bytes += self.slots.free_live(sequence);
     }
 
     /// Returns the push time of the oldest live message.

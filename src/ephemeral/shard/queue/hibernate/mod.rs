@@ -148,6 +148,9 @@ impl Shard {
         self.publish_oldest(key);
         if let Some(ring) = self.queues[key].partitions.only() {
             self.index_by_expiry(ring, MonoTime::NEVER);
+            for cursor in self.rings[ring].groups.iter_mut() {
+                self.queues[key].groups[cursor.id].set_has_consumed(cursor, false);
+            }
         }
         for group in self.queues[key].groups.ids() {
             self.clear_ready_bit(key, group);

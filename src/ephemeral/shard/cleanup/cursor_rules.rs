@@ -1,0 +1,81 @@
+//! Decides when the cursors of a queue are abandoned, and when they expire.
+
+use super::unused::Period;
+use crate::registry::SharedGroup;
+use crate::shard::partition::Group;
+use crate::shard::queue::{LocalQueue, QueueGroup};
+use crate::types::{Policy, Tier};
+use queen_types::MonoTime;
+
+/// The rules of one queue at one time.
+#[derive(Clone, Copy)]
+pub(super) struct CursorRules {
+    now: MonoTime,
+    /// The idle time, if the queue is implicit and has one.
+    implicit_ms: Option<u64>,
+    /// How long a cursor must be unused before the queue's options allow it to lose messages.
+    lossy_ms: Option<u64>,
+    expiry: Period,
+}
+
+fn after(start: MonoTime, period_ms: Option<u64>) -> MonoTime {
+    period_ms.map_or(MonoTime::NEVER, |ms| start.after_ms(ms))
+}
+
+impl CursorRules {
+    /// With an `idle_ms` of 0, nothing is abandoned.
+    pub(super) fn new(now: MonoTime, idle_ms: u64, queue: &LocalQueue) -> CursorRules {
+        let idle_ms = (idle_ms > 0).then_some(idle_ms);
+        let lossy_ms = match queue.options.policy {
+            Policy::DropOldest => idle_ms,
+            Policy::Reject => idle_ms.zip(queue.options.ttl_ms).map(|(idle, ttl)| idle.max(ttl)),
+        };
+        let implicit_ms = idle_ms.filter(|_| queue.shared.configuration().tier == Tier::Implicit);
+        CursorRules { now, implicit_ms, lossy_ms, expiry: queue.cursor_expiry }
+    }
+
+    fn unused_ms(self, group: &SharedGroup) -> Option<u64> {
+        if group.uses_acks() { self.lossy_ms } else { self.implicit_ms.or(self.lossy_ms) }
+    }
+
+    fn last_use(self, group: &QueueGroup, cursor: &Group) -> MonoTime {
+        let by_name = cursor.is_named().then_some(cursor.named_at);
+        let by_wildcard = group.holds_all().then(|| group.shared.last_wildcard_use(self.now));
+        by_name.max(by_wildcard).filter(|_| !cursor.is_busy()).unwrap_or(self.now)
+    }
+
+    /// The time from which the cursor is abandoned, unless it is used before.
+    pub(super) fn abandoned_at(self, group: &QueueGroup, cursor: &Group) -> MonoTime {
+        after(self.last_use(group, cursor), self.unused_ms(&group.shared))
+    }
+
+    /// Whether all cursors of the group are abandoned.
+    pub(super) fn is_abandoned(self, group: &SharedGroup) -> bool {
+        after(group.last_use(self.now), self.unused_ms(group)) <= self.now
+    }
+
+    /// When `groupExpiresMs` deletes the cursor alone. `unused` deletes whole groups, which covers
+    /// those that name no partition.
+    pub(super) fn expires_at(self, group: &QueueGroup, cursor: &Group) -> MonoTime {
+        if group.shared.named_partitions() == 0
+            || self.expiry.end(group.shared.last_use(self.now)) <= self.now
+        {
+            return MonoTime::NEVER;
+        }
+        self.expiry.end(self.last_use(group, cursor))
+    }
+
+    /// When a message may be dropped, if its partition has no cursor in use.
+    pub(super) fn old_at(self, pushed: MonoTime) -> MonoTime {
+        after(pushed, self.implicit_ms)
+    }
+
+    /// Whether a full queue may drop such messages: it is being read, and no group acks.
+    pub(super) fn may_drop_old(self, queue: &LocalQueue) -> bool {
+        let is_reading = |group: &SharedGroup| {
+            !group.uses_acks() && after(group.last_use(self.now), self.implicit_ms) > self.now
+        };
+        queue.groups.iter().any(|group| is_reading(&group.shared))
+            && queue.groups.iter().all(|group| group.is_deleted() || !group.shared.uses_acks())
+    }
+}

@@ -1,0 +1,83 @@
+//! Drops the messages of a ring (partition) that only abandoned cursors keep.
+//!
+//! The shard's `cleanup::abandoned` marks those cursors, and calls these methods. A cursor *skips* a
+//! message as if it were evicted, so the cursor stays and the loss is counted.
+
+use super::{Changes, Group, Progress, Ring, SlotState};
+use crate::types::Shortage;
+use queen_types::MonoTime;
+
+/// The state of a ring that had abandoned cursors at its last review.
+#[derive(Debug, Default)]
+pub(crate) struct Abandoned {
+    pub(crate) cursors: u16,
+    /// The first message that they may be able to skip. A full queue would otherwise scan the same
+    /// messages for every push.
+    pub(crate) skip_from: Option<u64>,
+    /// Whether the queue has been added to `AbandonedQueues` since the last skip.
+    pub(crate) is_listed: bool,
+    /// The shortage for which the ring has yet to make room.
+    pub(crate) shortage: Option<Shortage>,
+    /// The last `SharedQueue::shortage_at` that the ring has seen.
+    pub(crate) seen_shortage_at: MonoTime,
+}
+
+impl Ring {
+    pub(crate) fn shortage(&self) -> Option<Shortage> {
+        self.abandoned.as_ref()?.shortage
+    }
+
+    pub(crate) fn may_skip(&self) -> bool {
+        self.abandoned.as_ref().is_some_and(|abandoned| abandoned.skip_from.is_some())
+    }
+
+    /// Records that only `groups` groups still need a message, which may all be abandoned.
+    pub(super) fn note_needed_by(&mut self, sequence: u64, groups: u16) {
+        if let Some(abandoned) = self.abandoned.as_mut().filter(|it| groups <= it.cursors) {
+            abandoned.skip_from = Some(sequence.min(abandoned.skip_from.unwrap_or(u64::MAX)));
+        }
+    }
+
+    /// Drops the messages that some group has consumed, and that only abandoned cursors need.
+    pub(crate) fn skip_abandoned(&mut self, steps: &mut usize, changes: &mut Changes) -> Progress {
+        let Some(mut from) = self.abandoned.as_mut().and_then(|it| it.skip_from.take()) else {
+            return Progress::Finished;
+        };
+        let slowest_in_use =
+            self.groups.iter().filter(|it| !it.is_abandoned).map(|it| it.cursor).min();
+        let end = slowest_in_use.or(self.groups.iter().map(|it| it.cursor).max()).unwrap_or(0);
+        while let Some(sequence) = self.slots.first_stored_in(from.min(end)..end) {
+            if *steps == 0 {
+                self.note_needed_by(sequence, 0);
+                return Progress::OutOfSteps;
+            }
+            *steps = steps.saturating_sub(self.removal_steps());
+            let state = self.slots.get(sequence).expect("message is stored").state;
+            let keeps = |group: &Group| !group.is_abandoned && group.needs(sequence);
+            if matches!(state, SlotState::Live { consumed_by: 1.. })
+                && !self.groups.iter().any(keeps)
+            {
+                // Without `record_drop`, a group in use can still requeue an undelivered copy.
+                self.drop_live(sequence, changes);
+                changes.dropped.abandoned += 1;
+            }
+            from = sequence + 1;
+        }
+        Progress::Finished
+    }
+
+    /// Drops the messages whose push time `is_old`.
+    pub(crate) fn drop_old(
+        &mut self,
+        is_old: impl Fn(MonoTime) -> bool,
+        steps: &mut usize,
+        changes: &mut Changes,
+    ) {
+        while *steps > 0 && self.oldest_pushed().is_some_and(&is_old) {
+            *steps = steps.saturating_sub(self.removal_steps());
+            let sequence = self.slots.oldest_live().expect("it has a push time");
+            self.drop_live(sequence, changes);
+            changes.dropped.abandoned += 1;
+        }
+    }
+}

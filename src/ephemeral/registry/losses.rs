@@ -1,6 +1,6 @@
 //! The messages that a consumer group has missed, on all shards.
 
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 /// No pop has asked for gaps, so the first one gets one, and none needs to be woken.
 const NEVER_ASKED: u8 = 0;
@@ -15,6 +15,8 @@ const NEW_GAP: u8 = 2;
 pub(crate) struct Losses {
     skipped: AtomicU64,
     gap: AtomicU8,
+    /// A cursor has become dormant, and publishes its losses only when it wakes.
+    is_incomplete: AtomicBool,
 }
 
 impl Losses {
@@ -24,6 +26,14 @@ impl Losses {
 
     pub(crate) fn add_skipped(&self, messages: u64) {
         self.skipped.fetch_add(messages, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_incomplete(&self) {
+        self.is_incomplete.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn take_incomplete(&self) -> bool {
+        self.is_incomplete.swap(false, Ordering::Relaxed)
     }
 
     /// Returns [`Self::has_new_gap`].

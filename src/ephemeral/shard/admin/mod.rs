@@ -294,6 +294,7 @@ impl Shard {
         let mut steps = limits::EXPIRE_STEP_MAX;
         for ring in self.rings_to_update_now(queue) {
             self.refresh_ring_within(event, ring, &mut steps);
+            self.wake_cursors(ring);
         }
         if !self.queues[queue].is_sweeping {
             for ring in self.queues[queue].partitions.rings() {

@@ -152,6 +152,7 @@ impl Shard {
                 return false;
             }
             if !is_deleted {
+                group.shared.losses.add_skipped(cursor.skipped);
                 group.set_has_consumed(cursor, false);
                 if cursor.in_use {
                     group.shared.end_use(touched);
@@ -165,7 +166,7 @@ impl Shard {
         self.registry.update_cursors(known, ring.groups.len());
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
         local.index_by_age(key, ring);
-        for group in ring.groups.ids() {
+        for group in ring.groups.awake_ids() {
             if seen < self.queues[queue].groups[group].version {
                 self.mark_ready(key, group);
             }
@@ -229,6 +230,7 @@ impl Shard {
                     self.refresh_ring_within(event, ring, &mut steps);
                     // Serving a waiter may have added a group.
                     self.sync_ring(ring);
+                    self.wake_cursors(ring);
                     scan.add(&self.queues[queue], &self.rings[ring]);
                 }
                 Task::Report { .. } => return None,
@@ -241,9 +243,10 @@ impl Shard {
 
     fn update_ring(&mut self, event: &mut Event<'_>, ring: RingId, steps: &mut usize) {
         self.refresh_ring_within(event, ring, steps);
-        for group in self.rings[ring].groups.ids() {
+        for group in self.rings[ring].groups.awake_ids() {
             self.wake_waiters(event, ring, group);
         }
+        self.wake_cursors(ring);
         self.publish_ring_use(event.now, ring);
         self.arm_ring(event.now, ring);
     }

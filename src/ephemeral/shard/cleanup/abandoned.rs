@@ -53,6 +53,7 @@ impl Shard {
 
     /// Marks the ring's abandoned cursors, and reports its backlog. The caller must arm the ring.
     pub(crate) fn review_cursors(&mut self, now: MonoTime, key: RingId) {
+        self.wake_cursors(key);
         let rules = self.cursor_rules(now, self.rings[key].queue);
         let ring = &mut self.rings[key];
         let queue = &mut self.queues[ring.queue];
@@ -103,6 +104,40 @@ impl Shard {
         }
     }
 
+    /// Has every shard review the queue's rings, this one at once.
+    pub(crate) fn review_everywhere(&mut self, event: &mut Event<'_>, queue: QueueId) {
+        let local = &self.queues[queue];
+        local.shared.request_reload();
+        self.send_refresh(event, &local.queue_ref(), local.shared.shards());
+        self.reload_options(event, queue);
+    }
+
+    /// Makes the abandoned cursors dormant, unless a push has more to do for them than to count.
+    #[cold]
+    pub(crate) fn make_cursors_dormant(&mut self, now: MonoTime, key: RingId) {
+        let rules = self.cursor_rules(now, self.rings[key].queue);
+        let ring = &mut self.rings[key];
+        let queue = &self.queues[ring.queue];
+        ring.groups.make_dormant(ring.slots.tail(), |cursor| {
+            let group = &queue.groups[cursor.id];
+            let is_dormant = cursor.is_abandoned
+                && rules.abandoned_at(group, cursor) <= now
+                && cursor.redeliveries.is_empty()
+                && (!group.holds_all() || (cursor.ready && !queue.has_window()));
+            if is_dormant {
+                group.shared.losses.set_incomplete();
+            }
+            is_dormant
+        });
+    }
+
+    pub(crate) fn wake_cursors(&mut self, key: RingId) {
+        if self.rings[key].groups.has_dormant() {
+            self.rings[key].groups.wake();
+            self.publish_losses(key);
+        }
+    }
+
     /// Makes room for a shortage. What exceeds `steps` continues at the ring's next deadline.
     #[cold]
     pub(crate) fn make_room(
@@ -113,6 +148,7 @@ impl Shard {
         steps: &mut usize,
     ) -> Progress {
         self.review_cursors(event.now, key);
+        self.make_cursors_dormant(event.now, key);
         let progress =
             self.with_ring(key, |ring, changes| ring.skip_abandoned(steps, changes)).value;
         self.review_cursors(event.now, key);
@@ -234,9 +270,9 @@ impl Shard {
         must_skip &= shared.shortage_at(Shortage::Overhead).after_ms(ADMISSION_INTERVAL_MS) <= now;
         if must_skip {
             shared.report_shortage(now, Shortage::Overhead);
-            self.reload_options(event, queue);
+            self.review_everywhere(event, queue);
         }
-        if deleted > 0 || must_skip {
+        if deleted > 0 {
             self.registry.abandoned().record(now, Removal::Cursors, cursors, &shared);
             self.send_refresh(event, &queue_ref(&shared), shared.shards());
             self.sync_replaced_groups(event, queue);

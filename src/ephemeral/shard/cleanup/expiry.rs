@@ -152,7 +152,9 @@ impl Shard {
         {
             progress = self.make_room(event, key, shortage, steps);
         }
-        self.expire_cursors(event, key);
+        if !self.rings[key].groups.has_dormant() {
+            self.expire_cursors(event, key);
+        }
         if progress == Progress::OutOfSteps {
             return Progress::OutOfSteps;
         }

@@ -102,10 +102,12 @@ impl Shard {
 
     /// Brings what is known about the use of all cursors up to date. The caller must arm the ring.
     pub(crate) fn publish_ring_use(&mut self, now: MonoTime, ring: RingId) {
-        for group in self.rings[ring].groups.ids() {
+        for group in self.rings[ring].groups.awake_ids() {
             self.publish_use(now, ring, group);
         }
-        self.review_cursors(now, ring);
+        if self.rings[ring].needs_review(now) {
+            self.review_cursors(now, ring);
+        }
     }
 
     /// Has the home shard start the timer of a new queue, if it needs one.

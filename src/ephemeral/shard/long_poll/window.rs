@@ -146,7 +146,7 @@ impl Shard {
             self.reset_window(waiter_id);
         }
         for ring in self.rings_to_update_now(queue) {
-            for group in self.rings[ring].groups.ids() {
+            for group in self.rings[ring].groups.awake_ids() {
                 self.wake_waiters(event, ring, group);
             }
         }

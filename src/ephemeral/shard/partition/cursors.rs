@@ -4,13 +4,16 @@ use std::ops::{Deref, DerefMut, Index, IndexMut};
 
 use smallvec::SmallVec;
 
+use super::dormant::Dormant;
 use super::group::Group;
+use super::slots::Slots;
 use crate::types::GroupId;
 
 #[derive(Debug, Default)]
 pub(crate) struct Cursors {
     /// Sorted by id. The first entry is stored inline, because most rings have one group.
     all: SmallVec<[Group; 1]>,
+    pub(super) dormant: Option<Box<Dormant>>,
     /// Whether [`Self::take_losses`] may return any.
     pub(crate) has_losses: bool,
 }
@@ -35,13 +38,61 @@ impl Cursors {
         Cursors::position(self, id).ok().map(|at| &self.all[at])
     }
 
-    /// Returns the ids of the current entries. The iterator does not borrow the list.
+    /// Returns the ids of the cursors that are not dormant. The iterator does not borrow the list.
     #[inline]
-    pub(crate) fn ids(&self) -> impl Iterator<Item = GroupId> + use<> {
+    pub(crate) fn awake_ids(&self) -> impl Iterator<Item = GroupId> + use<> {
+        if let Some(dormant) = &self.dormant {
+            return None.into_iter().chain(dormant.awake.clone());
+        }
         let first = self.first().map(|group| group.id);
         // An empty vector allocates nothing.
         let rest = Vec::from_iter(self.iter().skip(1).map(|group| group.id));
         first.into_iter().chain(rest)
+    }
+
+    pub(crate) fn has_dormant(&self) -> bool {
+        self.dormant.is_some()
+    }
+
+    #[inline]
+    pub(crate) fn awake_count(&self) -> usize {
+        self.dormant.as_ref().map_or(self.len(), |dormant| dormant.awake.len())
+    }
+
+    #[inline(always)]
+    pub(super) fn for_each_awake(&mut self, mut visit: impl FnMut(&mut Group)) {
+        let Some(dormant) = &self.dormant else {
+            return self.all.iter_mut().for_each(visit);
+        };
+        for &id in &dormant.awake {
+            let at = Cursors::position(&self.all, id).expect("the group has a cursor");
+            visit(&mut self.all[at]);
+        }
+    }
+
+    /// Makes the selected cursors dormant. They must have no leases, redeliveries or waiters.
+    pub(crate) fn make_dormant(&mut self, tail: u64, select: impl Fn(&Group) -> bool) {
+        self.iter_mut().for_each(|group| group.is_dormant = select(group));
+        self.dormant = Some(Box::new(Dormant::new(self, tail)));
+    }
+
+    /// Counts the drop of a message for the dormant cursors. The caller then updates the others.
+    pub(super) fn prepare_drop(&mut self, slots: &mut Slots, sequence: u64) {
+        if let Some(dormant) = &mut self.dormant
+            && slots.is_live(sequence)
+            && !dormant.count_drop(sequence, slots.oldest_live() == Some(sequence), slots.live())
+        {
+            self.wake();
+        }
+    }
+
+    /// Wakes the dormant cursors. The shard must then publish their losses.
+    #[inline(never)]
+    pub(crate) fn wake(&mut self) {
+        if let Some(dormant) = self.dormant.take() {
+            self.all.iter_mut().filter(|it| it.is_dormant).for_each(|it| dormant.wake(it));
+            self.has_losses = true;
+        }
     }
 
     /// Records that a group has lost a message, and adds `skipped` to its count.
@@ -54,20 +105,23 @@ impl Cursors {
     /// Returns the groups that have lost messages since the last call, with their skips.
     pub(crate) fn take_losses(&mut self) -> SmallVec<[(GroupId, u64); 4]> {
         self.has_losses = false;
-        let take = |group: &mut Group| {
-            let skipped = std::mem::take(&mut group.skipped);
-            (std::mem::take(&mut group.has_other_loss) || skipped > 0)
-                .then_some((group.id, skipped))
-        };
-        self.iter_mut().filter_map(take).collect()
+        let mut losses = SmallVec::new();
+        self.for_each_awake(|group| {
+            if std::mem::take(&mut group.has_other_loss) || group.skipped > 0 {
+                losses.push((group.id, std::mem::take(&mut group.skipped)));
+            }
+        });
+        losses
     }
 
     pub(super) fn insert(&mut self, group: Group) {
         let at = Cursors::position(self, group.id).expect_err("the group has no cursor yet");
+        self.wake();
         self.all.insert(at, group);
     }
 
     pub(super) fn retain(&mut self, keep: impl FnMut(&mut Group) -> bool) {
+        self.wake();
         self.all.retain(keep);
         if self.all.capacity() > 2 * self.len() {
             self.all.shrink_to_fit();
@@ -87,6 +141,7 @@ impl Deref for Cursors {
 impl DerefMut for Cursors {
     #[inline]
     fn deref_mut(&mut self) -> &mut [Group] {
+        self.wake();
         &mut self.all
     }
 }
@@ -103,6 +158,9 @@ impl Index<GroupId> for Cursors {
 impl IndexMut<GroupId> for Cursors {
     #[inline(always)]
     fn index_mut(&mut self, id: GroupId) -> &mut Group {
+        if self.dormant.is_some() && self[id].is_dormant {
+            self.wake();
+        }
         let groups = &mut *self.all;
         let at = Cursors::position(groups, id).expect("the group has a cursor");
         &mut groups[at]
@@ -122,6 +180,6 @@ mod tests {
         cursors.retain(|group| group.cursor != 1);
         let found = (0..4_096).filter_map(|index| cursors.find(GroupId::from_index(index)));
         assert_eq!(Vec::from_iter(found.map(|group| group.cursor)), [0, 2, 7, 4_000]);
-        assert_eq!(Vec::from_iter(cursors.ids().map(GroupId::index)), [0, 2, 7, 4_000]);
+        assert_eq!(Vec::from_iter(cursors.awake_ids().map(GroupId::index)), [0, 2, 7, 4_000]);
     }
 }

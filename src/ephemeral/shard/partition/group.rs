@@ -22,6 +22,8 @@ pub(crate) struct Group {
     pub(crate) cursor: u64,
     /// As of the ring's last review.
     pub(crate) is_abandoned: bool,
+    /// If set, `unread` and `skipped` are out of date; see `dormant`.
+    pub(super) is_dormant: bool,
     /// Whether a message that the group has received may still be stored.
     pub(crate) has_consumed: bool,
     /// Live messages at or above the cursor.
@@ -53,6 +55,7 @@ impl Group {
             named_at: MonoTime::NEVER,
             cursor,
             is_abandoned: false,
+            is_dormant: false,
             has_consumed: false,
             unread,
             skipped: 0,

@@ -8,10 +8,11 @@
 //! |---|---|
 //! | Delivery, expiry and eviction | `ring`, `operation` |
 //! | Message storage | `slots`, `segmented`, `ttl_index` |
-//! | Consumer groups | `cursors`, `group`, `leases` |
+//! | Consumer groups | `cursors`, `dormant`, `group`, `leases` |
 //! | Removed messages | `dropped`, `garbage` |
 
 mod cursors;
+mod dormant;
 mod dropped;
 mod garbage;
 mod group;

@@ -7,6 +7,7 @@
 
 use crate::shard::Shard;
 use crate::shard::cleanup::deadlines::DeadlineKind;
+use crate::shard::event::Event;
 use crate::shard::keys::RingId;
 use crate::shard::long_poll::waiters::RingSelector;
 use queen_types::MonoTime;
@@ -32,6 +33,15 @@ impl Shard {
         if may_wake {
             self.wake_for_gap(selector);
             self.schedule_ready_notification(selector.queue, selector.group);
+        }
+    }
+
+    /// Gives a wildcard pop a gap if its group has dormant cursors, and has all shards wake them.
+    pub(crate) fn assume_dormant_losses(&mut self, event: &mut Event<'_>, selector: RingSelector) {
+        let losses = &self.queues[selector.queue].groups[selector.group].shared.losses;
+        if losses.take_incomplete() {
+            losses.set_gap();
+            self.review_everywhere(event, selector.queue);
         }
     }
 

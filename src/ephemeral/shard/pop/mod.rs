@@ -18,7 +18,7 @@ use super::overhead::WAITER_BYTES;
 use super::partition::{Group, Progress, TakeLimits, TakeParams};
 use super::queue::LocalQueue;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::registry::{CURSOR_BYTES, Hold};
+use crate::registry::{CURSOR_BYTES, GroupScope, Hold};
 use crate::types::{Delivered, GroupId, Pop, Popped, Reply};
 use queen_types::limits;
 use queen_types::{BufferCharge, RequestError, RequestId, TenantId};
@@ -75,6 +75,8 @@ impl Shard {
         }
         if let Some(ring) = selector.ring {
             self.refresh_ring(event, ring);
+        } else if pop.gaps {
+            self.assume_dormant_losses(event, selector);
         }
         let take = TakeParams {
             group: selector.group,
@@ -249,8 +251,14 @@ impl Shard {
             // replacement only at a lookup, and until then would not count expiries for the group.
             self.send_refresh(event, &local.queue_ref(), local.shared.shards());
         }
+        // The cursors of a group expire singly only once it names a partition.
+        let starts_expiry = local.options.group_expires_ms.is_some()
+            && (shared.scope(), shared.named_partitions()) == (GroupScope::All, 1);
         self.sync_replaced_groups(event, queue);
         self.sync_queue_groups(queue);
+        if starts_expiry {
+            self.review_everywhere(event, queue);
+        }
         let group = &self.queues[queue].groups[id];
         let has_hold = if hold == Hold::All { group.holds_all() } else { !group.is_deleted() };
         (has_hold && Arc::ptr_eq(&group.shared, &shared)).then_some(id).ok_or(

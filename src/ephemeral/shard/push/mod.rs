@@ -226,7 +226,7 @@ impl Shard {
     /// Returns `false` if earlier pushes of this event have used up the steps.
     fn take_cursor_steps(&mut self, now: MonoTime, queue: QueueId, ring: Option<RingId>) -> bool {
         let groups = match ring {
-            Some(ring) => self.rings[ring].groups.len(),
+            Some(ring) => self.rings[ring].groups.awake_count(),
             None => self.queues[queue].wildcard_groups.len(),
         };
         if groups <= FEW_GROUPS {
@@ -275,7 +275,7 @@ impl Shard {
             self.overhead.update_ring(&self.queues[queue].shared, ring);
         }
         self.highest_sequence = self.highest_sequence.max(ring.slots.tail());
-        let groups = ring.groups.ids();
+        let groups = ring.groups.awake_ids();
         if forwards_pushes {
             let options = self.ring_options(queue);
             self.with_ring(key, |ring, changes| {
@@ -295,6 +295,10 @@ impl Shard {
         }
         if self.arriving.is_some() {
             result.expired = self.finish_arrival(event, key, u64::from(result.count));
+        }
+        let ring = &self.rings[key];
+        if ring.abandoned.is_some() && !ring.groups.has_dormant() {
+            self.make_cursors_dormant(event.now, key);
         }
         self.publish_oldest(queue);
         self.arm_ring(event.now, key);

@@ -252,6 +252,7 @@ impl Shard {
 
     /// Removes one empty, idle ring of a live queue.
     pub(crate) fn collect_ring(&mut self, now: MonoTime, key: RingId) {
+        self.wake_cursors(key);
         let ring = &mut self.rings[key];
         assert!(ring.is_idle());
         let queue = &mut self.queues[ring.queue];

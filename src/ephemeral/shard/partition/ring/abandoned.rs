@@ -3,7 +3,7 @@
 //! The shard's `cleanup::abandoned` marks those cursors, and calls these methods. A cursor *skips* a
 //! message as if it were evicted, so the cursor stays and the loss is counted.
 
-use super::{Changes, Group, Progress, Ring, SlotState};
+use super::{Changes, Progress, Ring, SlotState};
 use crate::types::Shortage;
 use queen_types::MonoTime;
 
@@ -31,6 +31,17 @@ impl Ring {
         self.abandoned.as_ref().is_some_and(|abandoned| abandoned.skip_from.is_some())
     }
 
+    /// Whether a deadline has to review the cursors, which wakes the dormant ones.
+    pub(crate) fn needs_review(&mut self, now: MonoTime) -> bool {
+        let oldest = self.slots.oldest_stored().unwrap_or(self.slots.tail());
+        self.review_at <= now
+            || self.groups.dormant.as_ref().is_none_or(|it| it.slowest_with_consumed <= oldest)
+    }
+
+    pub(super) fn is_needed_by_dormant(&self, sequence: u64) -> bool {
+        self.groups.dormant.as_ref().is_some_and(|dormant| dormant.slowest <= sequence)
+    }
+
     /// Records that only `groups` groups still need a message, which may all be abandoned.
     pub(super) fn note_needed_by(&mut self, sequence: u64, groups: u16) {
         if let Some(abandoned) = self.abandoned.as_mut().filter(|it| groups <= it.cursors) {
@@ -43,8 +54,9 @@ impl Ring {
         let Some(mut from) = self.abandoned.as_mut().and_then(|it| it.skip_from.take()) else {
             return Progress::Finished;
         };
-        let slowest_in_use =
-            self.groups.iter().filter(|it| !it.is_abandoned).map(|it| it.cursor).min();
+        let in_use =
+            Vec::from_iter(self.groups.awake_ids().filter(|&id| !self.groups[id].is_abandoned));
+        let slowest_in_use = in_use.iter().map(|&id| self.groups[id].cursor).min();
         let end = slowest_in_use.or(self.groups.iter().map(|it| it.cursor).max()).unwrap_or(0);
         while let Some(sequence) = self.slots.first_stored_in(from.min(end)..end) {
             if *steps == 0 {
@@ -53,9 +65,8 @@ impl Ring {
             }
             *steps = steps.saturating_sub(self.removal_steps());
             let state = self.slots.get(sequence).expect("message is stored").state;
-            let keeps = |group: &Group| !group.is_abandoned && group.needs(sequence);
             if matches!(state, SlotState::Live { consumed_by: 1.. })
-                && !self.groups.iter().any(keeps)
+                && !in_use.iter().any(|&id| self.groups[id].needs(sequence))
             {
                 // Without `record_drop`, a group in use can still requeue an undelivered copy.
                 self.drop_live(sequence, changes);

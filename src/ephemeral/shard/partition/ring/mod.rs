@@ -165,7 +165,7 @@ impl Ring {
 
     /// The cost of expiring or evicting one message.
     pub(crate) fn removal_steps(&self) -> usize {
-        1 + self.groups.len() / GROUPS_PER_REMOVAL_STEP
+        1 + self.groups.awake_count() / GROUPS_PER_REMOVAL_STEP
     }
 
     pub(crate) fn push(&mut self, payloads: Vec<Bytes>, pushed: MonoTime) {
@@ -174,12 +174,14 @@ impl Ring {
         for payload in payloads {
             self.slots.push(payload, pushed);
         }
-        for group in self.groups.iter_mut() {
-            group.unread += count;
+        if let Some(dormant) = &mut self.groups.dormant {
+            dormant.new_live += count;
         }
+        self.groups.for_each_awake(|group| group.unread += count);
     }
 
-    /// Whether `group` may have messages to take. Expired messages can cause a false positive.
+    /// Whether `group` may have messages to take. Expired messages can cause a false positive, and so
+    /// does a dormant cursor, which has to stay on its ready list.
     #[inline]
     pub(crate) fn has_available(&self, group: GroupId) -> bool {
         let Some(group) = self.groups.find(group) else {
@@ -187,6 +189,7 @@ impl Ring {
         };
         // `unread` omits lingering messages, which only a scan finds.
         group.unread > 0
+            || group.is_dormant
             || !group.redeliveries.is_empty()
             || self.slots.next_stored(group.cursor).is_some()
     }
@@ -240,7 +243,7 @@ impl Ring {
         changes: &mut Changes,
     ) -> Progress {
         let mut next = MonoTime::NEVER;
-        for id in self.groups.ids() {
+        for id in self.groups.awake_ids() {
             while let Some((deadline, sequence)) = self.group(id).next_lease_end() {
                 if deadline > now {
                     next = next.min(deadline);
@@ -346,7 +349,9 @@ impl Ring {
         let lingered = slot.state == SlotState::Lingering;
         let mut leases = 0;
         let mut missed = self.groups.is_empty() && !lingered;
-        for group in self.groups.iter_mut() {
+        self.groups.prepare_drop(&mut self.slots, sequence);
+        missed |= !lingered && self.is_needed_by_dormant(sequence);
+        self.groups.for_each_awake(|group| {
             if group.lease(sequence).is_some() {
                 leases += 1;
             } else if lingered {
@@ -359,7 +364,7 @@ impl Ring {
                 group.skipped += 1;
                 missed = true;
             }
-        }
+        });
         self.free_expired(sequence, leases, missed, changes);
     }
 
@@ -607,7 +612,8 @@ impl Ring {
     /// Frees a live message. Its leases and redeliveries are cancelled, and groups that had not
     /// received it, or are abandoned, count it as skipped.
     fn drop_live(&mut self, sequence: u64, changes: &mut Changes) {
-        for group in self.groups.iter_mut() {
+        self.groups.prepare_drop(&mut self.slots, sequence);
+        self.groups.for_each_awake(|group| {
             if group.cursor <= sequence {
                 group.unread -= 1;
                 group.skipped += 1;
@@ -618,7 +624,7 @@ impl Ring {
             } else {
                 group.has_other_loss |= group.remove_lease(sequence).is_some();
             }
-        }
+        });
         self.groups.has_losses = true;
         changes.released += 1;
         changes.released_bytes += self.slots.free_live(sequence);
@@ -705,7 +711,7 @@ impl Ring {
                 unread += u64::from(slot.state != SlotState::Lingering);
                 from = sequence + 1;
             }
-            assert_eq!(group.unread, unread, "unread of {:?}", group.id);
+            assert!(group.is_dormant || group.unread == unread, "unread of {:?}", group.id);
             assert!(group.skipped == 0 && !group.has_other_loss, "a loss is not published");
             for &sequence in group.redeliveries.keys() {
                 assert!(group.lease(sequence).is_none() && sequence < group.cursor);

@@ -94,6 +94,13 @@ impl Client {
             !wait.is_zero(),
             wait.as_millis().max(1)
         );
+        if self.options.ephemeral {
+            match self.get::<Popped>(&format!("{path}&transient=true")) {
+                // A broker of 0.5.0 rejects the parameter.
+                Err(CliError::Usage(_)) => {}
+                result => return Ok(result?.messages),
+            }
+        }
         Ok(self.get::<Popped>(&path)?.messages)
     }
 

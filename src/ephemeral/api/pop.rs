@@ -14,7 +14,7 @@ use queen_api::{Request, query_flag, query_values};
 use queen_types::limits;
 use queen_types::{GroupName, RequestError};
 
-const KEYS: [&str; 11] = [
+const KEYS: [&str; 12] = [
     "queue",
     "partition",
     "batch",
@@ -24,6 +24,7 @@ const KEYS: [&str; 11] = [
     "autoAck",
     "commitOnDelivery",
     "gaps",
+    "transient",
     "subscriber",
     "position",
 ];
@@ -44,6 +45,7 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         auto_ack,
         commit_on_delivery,
         gaps,
+        transient,
         subscriber,
         position,
     ] = query_values(query, KEYS).map_err(RequestError::bad_request)?;
@@ -68,6 +70,7 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         auto_ack: flag("autoAck", auto_ack.as_deref())?
             | flag("commitOnDelivery", commit_on_delivery.as_deref())?,
         gaps: flag("gaps", gaps.as_deref())?,
+        transient: flag("transient", transient.as_deref())?,
     })
 }
 

@@ -171,6 +171,7 @@ fn pop_of(group: &str) -> Pop<'_> {
         wait_ms: None,
         since: None,
         gaps: false,
+        transient: false,
         auto_ack: false,
     }
 }

@@ -56,6 +56,7 @@ fn pop(group: &'static str) -> Pop<'static> {
         wait_ms: None,
         since: None,
         gaps: false,
+        transient: false,
         auto_ack: true,
     }
 }

@@ -40,6 +40,7 @@ fn pop<'a>(queue: &'a str, partition: Option<&'a str>, group: &'a str) -> Pop<'a
         wait_ms: None,
         since: None,
         gaps: false,
+        transient: false,
         auto_ack: true,
     }
 }

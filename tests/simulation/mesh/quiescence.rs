@@ -28,6 +28,7 @@ impl PopParams {
             wait_ms: self.wait_ms,
             since: None,
             gaps: false,
+            transient: false,
             auto_ack: self.auto_ack,
         })
     }

@@ -111,6 +111,7 @@ fn group_pop(queue: &'static str) -> Pop<'static> {
         wait_ms: None,
         since: None,
         gaps: false,
+        transient: false,
         auto_ack: true,
     }
 }

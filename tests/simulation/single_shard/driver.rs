@@ -361,6 +361,7 @@ impl Simulation {
             wait_ms: params.wait_ms,
             since: None,
             gaps: false,
+            transient: false,
             auto_ack: params.auto_ack,
         });
         let (request_id, reply) = self.command(params.tenant, command)?;

@@ -155,6 +155,7 @@ fn pop(partition: Option<&str>, group: &str, batch: u32, wait_ms: Option<u64>) -
         wait_ms,
         since: None,
         gaps: false,
+        transient: false,
         auto_ack: false,
     })
 }

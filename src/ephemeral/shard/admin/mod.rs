@@ -223,19 +223,17 @@ impl Shard {
             event.reply(waiter.request_id, reply);
             return;
         }
-        let group = group.name();
         let mut failure = Shard::REMOVED_REPEATEDLY;
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
-            let selector = match self.resolve(event, tenant, name, group, partition.as_deref()) {
-                Ok(selector) => selector,
-                Err(err) => {
-                    failure = err;
-                    break;
-                }
-            };
-            if !waiter.auto_ack {
-                self.queues[selector.queue].groups[selector.group].shared.set_uses_acks();
-            }
+            let selector =
+                match self.resolve(event, tenant, name, group.name(), partition.as_deref()) {
+                    Ok(selector) => selector,
+                    Err(err) => {
+                        failure = err;
+                        break;
+                    }
+                };
+            self.queues[selector.queue].groups[selector.group].shared.raise_mode(group.mode());
             let waiter = Waiter { selector, wake_at: None, ..waiter };
             if self.park(event.now, waiter_id, waiter).is_ok() {
                 self.wake_reparked(event, selector, waiter_id);

@@ -1,7 +1,7 @@
 //! Decides when the cursors of a queue are abandoned, and when they expire.
 
 use super::unused::Period;
-use crate::registry::SharedGroup;
+use crate::registry::{PopMode, SharedGroup};
 use crate::shard::partition::Group;
 use crate::shard::queue::{LocalQueue, QueueGroup};
 use crate::types::{Policy, Tier};
@@ -11,6 +11,7 @@ use queen_types::MonoTime;
 #[derive(Clone, Copy)]
 pub(super) struct CursorRules {
     now: MonoTime,
+    idle_ms: Option<u64>,
     /// The idle time, if the queue is implicit and has one.
     implicit_ms: Option<u64>,
     /// How long a cursor must be unused before the queue's options allow it to lose messages.
@@ -31,11 +32,15 @@ impl CursorRules {
             Policy::Reject => idle_ms.zip(queue.options.ttl_ms).map(|(idle, ttl)| idle.max(ttl)),
         };
         let implicit_ms = idle_ms.filter(|_| queue.shared.configuration().tier == Tier::Implicit);
-        CursorRules { now, implicit_ms, lossy_ms, expiry: queue.cursor_expiry }
+        CursorRules { now, idle_ms, implicit_ms, lossy_ms, expiry: queue.cursor_expiry }
     }
 
     fn unused_ms(self, group: &SharedGroup) -> Option<u64> {
-        if group.uses_acks() { self.lossy_ms } else { self.implicit_ms.or(self.lossy_ms) }
+        match group.mode() {
+            PopMode::Transient => self.idle_ms,
+            PopMode::AutoAck => self.implicit_ms.or(self.lossy_ms),
+            PopMode::Ack => self.lossy_ms,
+        }
     }
 
     fn last_use(self, group: &QueueGroup, cursor: &Group) -> MonoTime {
@@ -73,9 +78,13 @@ impl CursorRules {
     /// Whether a full queue may drop such messages: it is being read, and no group acks.
     pub(super) fn may_drop_old(self, queue: &LocalQueue) -> bool {
         let is_reading = |group: &SharedGroup| {
-            !group.uses_acks() && after(group.last_use(self.now), self.implicit_ms) > self.now
+            group.mode() == PopMode::AutoAck
+                && after(group.last_use(self.now), self.implicit_ms) > self.now
         };
         queue.groups.iter().any(|group| is_reading(&group.shared))
-            && queue.groups.iter().all(|group| group.is_deleted() || !group.shared.uses_acks())
+            && queue
+                .groups
+                .iter()
+                .all(|group| group.is_deleted() || group.shared.mode() != PopMode::Ack)
     }
 }

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use super::deadlines::{DeadlineKind, Entry, STALE_STEP_MAX};
+use crate::registry::PopMode;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::{Progress, Ring};
@@ -29,7 +30,7 @@ const KEPT_PARTITIONS_MAX: u32 = 4_096;
 /// Whether an idle ring must stay, because only its cursor says that a group that acks holds it.
 fn is_kept_for_acks(queue: &LocalQueue, ring: &Ring) -> bool {
     ring.groups.iter().map(|cursor| &queue.groups[cursor.id]).any(|group| {
-        group.shared.uses_acks()
+        group.shared.mode() == PopMode::Ack
             && !group.holds_all()
             && group.shared.named_partitions() <= KEPT_PARTITIONS_MAX
     })

@@ -41,6 +41,7 @@ fn pop<'a>(partition: &'a str, group: &'a str) -> Pop<'a> {
         wait_ms: None,
         since: None,
         gaps: false,
+        transient: false,
         auto_ack: true,
     }
 }

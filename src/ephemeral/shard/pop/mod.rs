@@ -18,7 +18,7 @@ use super::overhead::WAITER_BYTES;
 use super::partition::{Group, Progress, TakeLimits, TakeParams};
 use super::queue::LocalQueue;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::registry::{CURSOR_BYTES, GroupScope, Hold};
+use crate::registry::{CURSOR_BYTES, GroupScope, Hold, PopMode};
 use crate::types::{Delivered, GroupId, Pop, Popped, Reply};
 use queen_types::limits;
 use queen_types::{BufferCharge, RequestError, RequestId, TenantId};
@@ -70,9 +70,12 @@ impl Shard {
     ) -> PopAttempt {
         self.queues[selector.queue].shared.touch(event.now);
         self.touch_group(event.now, selector);
-        if !pop.auto_ack {
-            self.queues[selector.queue].groups[selector.group].shared.set_uses_acks();
-        }
+        let mode = match pop {
+            Pop { transient: true, .. } => PopMode::Transient,
+            Pop { auto_ack: true, .. } => PopMode::AutoAck,
+            _ => PopMode::Ack,
+        };
+        self.queues[selector.queue].groups[selector.group].shared.raise_mode(mode);
         if let Some(ring) = selector.ring {
             self.refresh_ring(event, ring);
         } else if pop.gaps {

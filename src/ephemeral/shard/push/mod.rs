@@ -15,7 +15,9 @@ use std::sync::Arc;
 use self::capacity::{CapacityRequest, EXTRA_REMOVAL_STEPS, ReserveOutcome};
 use super::event::Event;
 use super::keys::{QueueId, RingId};
+use super::partition::Group;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
+use crate::registry::PopMode;
 use crate::shard::QueueEvent;
 use crate::types::{MessageTtl, Push, Pushed, Reply, StoredPush};
 use queen_types::{
@@ -276,7 +278,9 @@ impl Shard {
         }
         self.highest_sequence = self.highest_sequence.max(ring.slots.tail());
         let groups = ring.groups.awake_ids();
-        if forwards_pushes {
+        let is_transient =
+            |it: &Group| self.queues[queue].groups[it.id].shared.mode() == PopMode::Transient;
+        if forwards_pushes && ring.groups.iter().all(is_transient) {
             let options = self.ring_options(queue);
             self.with_ring(key, |ring, changes| {
                 ring.retire_unclaimed(result.count, options, changes)

@@ -57,6 +57,7 @@ fn pop() -> Pop<'static> {
         wait_ms: None,
         since: None,
         gaps: false,
+        transient: false,
         auto_ack: true,
     }
 }

@@ -91,6 +91,7 @@ impl Script {
                 wait_ms: number(2),
                 since: None,
                 gaps: false,
+                transient: false,
                 auto_ack: words[0] == "pop",
             }),
             "ack" | "nack" => {

@@ -116,6 +116,7 @@ impl Test {
             wait_ms,
             since: None,
             gaps: false,
+            transient: false,
             auto_ack,
         };
         self.call(queue, Command::Pop(pop)).unwrap();
@@ -300,6 +301,7 @@ fn cursor_that_is_held_by_name_and_by_wildcard_counts_as_one_removal() {
         wait_ms: None,
         since: None,
         gaps: false,
+        transient: false,
         auto_ack: true,
     };
     test.push("room", 2).unwrap();

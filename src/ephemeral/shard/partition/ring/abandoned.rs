@@ -57,7 +57,8 @@ impl Ring {
         let in_use =
             Vec::from_iter(self.groups.awake_ids().filter(|&id| !self.groups[id].is_abandoned));
         let slowest_in_use = in_use.iter().map(|&id| self.groups[id].cursor).min();
-        let end = slowest_in_use.or(self.groups.iter().map(|it| it.cursor).max()).unwrap_or(0);
+        let furthest = self.groups.iter().map(|it| it.cursor).fold(self.forwarded.end, u64::max);
+        let end = slowest_in_use.unwrap_or(furthest);
         while let Some(sequence) = self.slots.first_stored_in(from.min(end)..end) {
             if *steps == 0 {
                 self.note_needed_by(sequence, 0);
@@ -65,7 +66,8 @@ impl Ring {
             }
             *steps = steps.saturating_sub(self.removal_steps());
             let state = self.slots.get(sequence).expect("message is stored").state;
-            if matches!(state, SlotState::Live { consumed_by: 1.. })
+            if let SlotState::Live { consumed_by } = state
+                && (consumed_by > 0 || self.forwarded.contains(&sequence))
                 && !in_use.iter().any(|&id| self.groups[id].needs(sequence))
             {
                 // Without `record_drop`, a group in use can still requeue an undelivered copy.

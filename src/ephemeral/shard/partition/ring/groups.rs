@@ -56,18 +56,22 @@ impl Ring {
         }
     }
 
-    /// Retires the newest `count` messages if there is no group, because subscribers have them.
+    /// Retires the newest `count` messages, because subscribers have them. If there are groups, which
+    /// must be transient, they may skip the messages instead.
     pub(crate) fn retire_unclaimed(
         &mut self,
         count: u32,
         options: RingOptions,
         changes: &mut Changes,
     ) {
+        let tail = self.slots.tail();
+        let first = tail - u64::from(count);
         if self.groups.is_empty() {
-            let tail = self.slots.tail();
-            (tail - u64::from(count)..tail)
-                .for_each(|sequence| self.retire(sequence, options, changes));
+            return (first..tail).for_each(|sequence| self.retire(sequence, options, changes));
         }
+        let start = if self.forwarded.end == first { self.forwarded.start } else { first };
+        self.forwarded = start..tail;
+        self.note_needed_by(first, self.group_count());
     }
 
     /// Discards the cursors and leases of the selected groups, which must have no waiters.

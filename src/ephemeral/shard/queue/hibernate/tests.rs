@@ -183,6 +183,7 @@ impl Shards {
             wait_ms: params.wait_ms,
             since: None,
             gaps: false,
+            transient: false,
             auto_ack: params.auto_ack,
         });
         self.command(self.owner(params.partition.unwrap_or(HOME_PARTITION)), pop)

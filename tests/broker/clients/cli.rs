@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::startup::embedded::with_fsync_cluster;
 use crate::support::data_dir::{DataDir, signal};
+use crate::support::queue::numbers;
 use crate::support::session::calls::ERROR;
 use crate::support::session::calls::Frame;
 use crate::support::token::{SECRET, bearer};
@@ -116,6 +117,22 @@ fn messages_round_trip_in_both_classes() {
             (&format!("queue delete {queue} -y"), 3, "no such queue"),
         ]);
     }
+}
+
+#[test]
+fn ephemeral_pop_neither_blocks_a_declared_queue_nor_repeats_messages() {
+    let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1).start();
+    let shell = Shell::at(&broker);
+    let pop = || shell.run(&[("pop q -e -n 1", 0, "")]);
+    let queue = broker.queue_named("q");
+    queue.configure(json!({"maxLength": 4}));
+    queue.push(&numbers(0..4));
+    assert_eq!([pop(), pop()], ["0\n", "1\n"]);
+
+    queue.ack(Some("workers"), &queue.pop("group=workers&batch=4"));
+    eventually("the command's group skips", || queue.try_push(None, &numbers(4..8)).status == 201);
+    assert_eq!(pop(), "4\n");
+    assert_eq!(queue.pop_payloads("group=workers&batch=8"), numbers(4..8));
 }
 
 /// A running `subscribe` to the topic `q`. It never ends by itself, so dropping it kills it.

@@ -9,6 +9,7 @@ mod delivery;
 mod disconnect;
 mod errors;
 mod expiry;
+mod gaps;
 mod groups;
 mod idle_collection;
 mod ids;

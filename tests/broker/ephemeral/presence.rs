@@ -1,16 +1,20 @@
 //! What clients and operators see of abandoned cursors and queues, through either of two brokers. The
 //! timing rules are tested on a simulated clock, in `tests/simulation/mesh/presence.rs`.
 
+use queen_types::limits::GROUPS_MAX;
 use serde_json::json;
 
 use crate::support::queue::numbers;
-use crate::support::{Broker, Cluster, Database, eventually};
+use crate::support::{Broker, BrokerBuilder, Cluster, Database, eventually};
+
+const DELETED_CURSORS: &str = r#"queen_ephemeral_abandoned_total{kind="cursor"}"#;
 
 fn cluster() -> Cluster<2> {
     Cluster::start_on(Database::create(), |_, builder| {
         builder
             .set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1)
             .set("QUEEN_EPHEMERAL_MAX_BYTES", 8 << 20)
+            .set("QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH", 10)
             .start()
     })
 }
@@ -23,16 +27,14 @@ fn total(brokers: &[Broker], series: &str) -> f64 {
 fn removals_make_room_and_are_counted_and_logged() {
     let Cluster { brokers, .. } = &cluster();
     let [producer, cache] = brokers.each_ref().map(|broker| broker.queue_named("invalidations"));
-    producer.configure(json!({"maxLength": 10}));
     producer.push(&numbers(0..5));
     cache.pop("group=old&autoAck=true&batch=1");
     let messages = cache.pop("group=new&batch=10");
     cache.ack(Some("new"), &messages);
-    eventually("the old group gives way", || {
-        producer.try_push(None, &numbers(0..10)).status == 201
-    });
+    eventually("the old group skips", || producer.try_push(None, &numbers(5..15)).status == 201);
     assert_eq!(cache.drops("abandoned"), 4);
-    assert_eq!(total(brokers, r#"queen_ephemeral_abandoned_total{kind="cursor"}"#), 1.0);
+    assert_eq!(cache.group("old")["skipped"], 4);
+    assert_eq!(total(brokers, DELETED_CURSORS), 0.0);
 
     for number in 0..20 {
         let progress = brokers[number % 2].queue("progress");
@@ -43,10 +45,47 @@ fn removals_make_room_and_are_counted_and_logged() {
         total(brokers, r#"queen_ephemeral_dropped_total{cause="abandoned"}"#)
             == 4.0 + total(brokers, r#"queen_ephemeral_abandoned_total{kind="queue"}"#)
     });
-    for text in ["removed the abandoned cursors", "deleted an abandoned implicit queue"] {
-        eventually(text, || brokers.iter().any(|broker| broker.output().contains(text)));
+    let text = "deleted an abandoned implicit queue";
+    eventually(text, || brokers.iter().any(|broker| broker.output().contains(text)));
+    for query in ["group=old&autoAck=true&batch=20", "group=new&batch=20"] {
+        assert_eq!(cache.pop_payloads(query), numbers(5..15));
     }
-    assert_eq!(cache.pop("group=new&batch=10").len(), 10);
+}
+
+#[test]
+fn declared_queue_keeps_the_messages_of_an_idle_auto_ack_group() {
+    let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1).start();
+    let queue = broker.queue("declared");
+    queue.configure(json!({"maxLength": 10}));
+    queue.push(&numbers(0..10));
+    queue.pop_one("group=away&autoAck=true");
+    assert_eq!(queue.pop("group=fast&autoAck=true&batch=10").len(), 10);
+    let implicit = broker.queue("implicit");
+    implicit.pop("");
+    eventually("the idle time has passed", || implicit.row().is_none());
+
+    let body = queue.try_push(None, &numbers(10..12)).expect(429);
+    for text in [r#"group "away""#, "dropOldest", "TTL", "groupExpiresMs"] {
+        assert!(body["error"].as_str().unwrap().contains(text), "{body}");
+    }
+    assert_eq!(queue.pop_payloads("group=away&autoAck=true&batch=10"), numbers(1..10));
+}
+
+#[test]
+fn abandoned_groups_are_deleted_to_admit_another() {
+    let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1).start();
+    let queue = broker.queue("visitors");
+    queue.configure(json!({"policy": "dropOldest"}));
+    let visit = |group| queue.get(&queue.pop_target(&format!("group={group}&autoAck=true")));
+    for group in 0..GROUPS_MAX {
+        visit(group).expect(200);
+    }
+    // This creates a partition, and thus a cursor for each group.
+    queue.push(&numbers(0..1));
+    eventually("a further group is admitted", || visit(GROUPS_MAX).status == 200);
+    assert!(broker.sample(DELETED_CURSORS) >= 1.0);
+    let text = "removed the abandoned cursors";
+    eventually(text, || broker.output().contains(text));
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! `quiescence` and `totals` check the broker's state whenever no frame is in flight.
 
 mod abandoned;
+mod broker;
 mod cores;
 mod expiry;
 mod generations;

@@ -1,9 +1,11 @@
 //! A broker that runs one command at a time, for scenarios that span minutes or hours.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use queen_ephemeral::api::read_declaration;
 use queen_ephemeral::registry::Removal;
-use queen_ephemeral::types::{Command, Pop, Push, Reply};
+use queen_ephemeral::types::{Command, Pop, Popped, Push, Reply};
 use queen_types::{GroupName, PartitionName, QueueName, RequestError, RequestId, TenantId};
 
 use super::cores::{Mesh, MeshConfig};
@@ -17,6 +19,7 @@ pub(super) struct Broker {
     pub(super) mesh: Mesh,
     pub(super) tenant: TenantId,
     requests: u64,
+    replies: BTreeMap<u64, Reply>,
 }
 
 pub(super) fn brokers() -> impl Iterator<Item = Broker> {
@@ -44,6 +47,15 @@ pub(super) fn lease<'a>(queue: &'a str, partition: Option<&'a str>, group: &'a s
     Pop { auto_ack: false, ..pop(queue, partition, group) }
 }
 
+pub(super) fn name(queue: &str) -> QueueName<'_> {
+    QueueName::new(queue).unwrap()
+}
+
+/// Deletes a group of `q`.
+pub(super) fn delete_group(group: &str) -> Command<'_> {
+    Command::DeleteGroup { queue: name("q"), group: GroupName::new(group).unwrap() }
+}
+
 pub(super) fn small(count: usize) -> Vec<Bytes> {
     vec![Bytes::from_static(b"1"); count]
 }
@@ -56,10 +68,14 @@ impl Broker {
     pub(super) fn new(cores: u16, has_tenancy: bool, idle_ms: u64) -> Broker {
         let config =
             MeshConfig { cores, idle_ms, broker_bytes: 8 << 20, queue_length: 10_000, ..config() };
+        Broker::with_config(config, has_tenancy)
+    }
+
+    pub(super) fn with_config(config: MeshConfig, has_tenancy: bool) -> Broker {
         let mesh = Mesh::with_registry(config, |it| {
-            it.with_tenancy(has_tenancy).with_abandoned_after(idle_ms)
+            it.with_tenancy(has_tenancy).with_abandoned_after(config.idle_ms)
         });
-        Broker { mesh, tenant: TENANT, requests: 0 }
+        Broker { mesh, tenant: TENANT, requests: 0, replies: BTreeMap::new() }
     }
 
     fn settle(&mut self) {
@@ -81,32 +97,54 @@ impl Broker {
                 return;
             };
             self.mesh.now = self.mesh.now.max(at);
-            self.mesh.cores[core].tick(self.mesh.now);
+            let core = &mut self.mesh.cores[core];
+            core.tick(self.mesh.now);
+            if core.messaging_ref().has_work() {
+                // A move causes this work. There are no sessions or peers to take its outputs.
+                core.run_messaging(self.mesh.now);
+                while core.messaging().next_output().is_some() {}
+            }
         }
         panic!("deadline livelock");
     }
 
-    pub(super) fn submit(&mut self, command: Command<'_>) -> (RequestId, Option<Reply>) {
+    pub(super) fn submit(&mut self, command: Command<'_>) -> RequestId {
         self.requests += 1;
         let core = self.requests as usize % self.mesh.len();
         let id =
             RequestId { core: core as u16, connection: 0, request: self.requests, generation: 0 };
-        (id, self.mesh.cores[core].command(self.mesh.now, id, self.tenant, command).reply())
+        let reply = self.mesh.cores[core].command(self.mesh.now, id, self.tenant, command).reply();
+        self.replies.extend(reply.map(|reply| (id.request, reply)));
+        id
     }
 
-    pub(super) fn call(&mut self, command: Command<'_>) -> Result<Reply, RequestError> {
-        let (id, mut reply) = self.submit(command);
+    /// Takes the reply to a request, if there is one yet.
+    pub(super) fn reply(&mut self, id: RequestId) -> Option<Reply> {
+        let core = &mut self.mesh.cores[usize::from(id.core)];
+        while let Some(deferred) = next_reply(core) {
+            self.replies.insert(deferred.request_id.request, deferred.reply);
+        }
+        self.replies.remove(&id.request)
+    }
+
+    /// Waits for the reply to a request, and lets time pass only if necessary.
+    pub(super) fn wait(&mut self, id: RequestId) -> Result<Reply, RequestError> {
+        self.sleep(0);
         for _ in 0..5_000 {
-            self.sleep(1);
-            let mut replies =
-                std::iter::from_fn(|| next_reply(&mut self.mesh.cores[usize::from(id.core)]));
-            match reply.take().or_else(|| Some(replies.find(|it| it.request_id == id)?.reply)) {
+            match self.reply(id) {
                 Some(Reply::Rejected(err)) => return Err(err),
                 Some(reply) => return Ok(reply),
-                None => {}
+                None => self.sleep(1),
             }
         }
         panic!("no reply");
+    }
+
+    /// Runs a command, which takes at least a millisecond.
+    pub(super) fn call(&mut self, command: Command<'_>) -> Result<Reply, RequestError> {
+        let id = self.submit(command);
+        self.sleep(1);
+        self.wait(id)
     }
 
     pub(super) fn configure(&mut self, queue: &str, options: &str) {
@@ -126,8 +164,13 @@ impl Broker {
 
     #[track_caller]
     pub(super) fn take(&mut self, pop: Pop<'_>) -> Vec<Bytes> {
+        self.popped(pop).messages.into_iter().map(|it| it.payload).collect()
+    }
+
+    #[track_caller]
+    pub(super) fn popped(&mut self, pop: Pop<'_>) -> Popped {
         match self.call(Command::Pop(pop)) {
-            Ok(Reply::Popped(popped)) => popped.messages.into_iter().map(|it| it.payload).collect(),
+            Ok(Reply::Popped(popped)) => popped,
             other => panic!("{other:?}"),
         }
     }
@@ -149,6 +192,35 @@ impl Broker {
         }
         self.check();
         Ok(())
+    }
+
+    /// The `pending` and `skipped` counts of a group of `q`, if `depth` lists it.
+    pub(super) fn backlog(&mut self, group: &str) -> Option<(u64, u64)> {
+        let Ok(Reply::Depth(depth)) = self.call(Command::Depth { queue: name("q"), group: None })
+        else {
+            panic!("the queue has no depth");
+        };
+        depth.groups.iter().find(|it| *it.group == *group).map(|it| (it.pending, it.skipped))
+    }
+
+    /// Uses more than three quarters of the overhead for 100 ms, and no payload bytes.
+    pub(super) fn run_short_of_overhead(&mut self) {
+        let mut queues = Vec::new();
+        while self.mesh.registry.overhead().storage_fill() < 0.87 {
+            let queue = format!("overhead.{}", queues.len());
+            let result = self.push(&queue, "a", vec![Bytes::new(); 4_096]);
+            queues.push(queue);
+            if result.is_err() {
+                break;
+            }
+        }
+        self.sleep(50);
+        // Shards notice a shortage when they run a command.
+        _ = self.push(&queues[0], "a", vec![Bytes::new()]);
+        self.sleep(50);
+        for queue in queues {
+            self.call(Command::Delete(name(&queue))).unwrap();
+        }
     }
 
     pub(super) fn length(&self, queue: &str) -> Option<u64> {

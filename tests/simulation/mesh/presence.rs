@@ -8,8 +8,9 @@ use queen_ephemeral::types::{Command, Grant, Pop};
 use queen_types::limits::GROUPS_MAX;
 use queen_types::{QueueName, TenantId};
 
-use super::broker::{Broker, IDLE_MS, brokers, large, lease, pop, small};
-use super::hops::TENANT;
+use super::broker::{Broker, IDLE_MS, brokers, delete_group, large, lease, pop, small};
+use super::cores::MeshConfig;
+use super::hops::{TENANT, config};
 use crate::random::Random;
 
 const PRESENCE: &str = r#"{"maxLength":1000,"policy":"dropOldest","ttlSeconds":30}"#;
@@ -51,19 +52,21 @@ fn replaced_cache_gives_way_in_any_partition() {
             broker.push("q", "a", small(7_000)).unwrap();
             broker.keep_reading(IDLE_MS);
             broker.push("q", pushed, small(5_000)).unwrap();
-            assert_eq!((broker.dropped(), broker.removed(Removal::Cursors)), (7_000, 1));
+            assert_eq!((broker.dropped(), broker.removed(Removal::Cursors)), (7_000, 0));
             broker.stream(pushed).unwrap();
         }
     }
 }
 
 #[test]
-fn deleting_a_group_after_a_removal_drops_nothing_as_abandoned() {
+fn deleting_a_group_after_a_skip_drops_nothing_as_abandoned() {
     for mut broker in brokers() {
         broker.take(pop("q", Some("a"), "old"));
         broker.push("q", "a", small(8_000)).unwrap();
         broker.keep_reading(IDLE_MS + 1_000);
+        broker.push("q", "a", small(8_000)).unwrap();
         assert_eq!(broker.dropped(), 8_000);
+        broker.call(delete_group("old")).unwrap();
 
         let Pop { queue, group, .. } = pop("q", None, "deleted");
         broker.take(pop("q", Some("a"), "deleted"));
@@ -97,7 +100,7 @@ fn visitor_that_changes_rooms_leaves_the_old_one() {
             broker.push("q", "b", small(1)).unwrap();
             broker.take(pop("q", Some("b"), "live"));
             broker.stream("a").unwrap();
-            assert_eq!(broker.length("q"), Some(1));
+            assert_eq!(broker.take(pop("q", Some("b"), "visitor")).len(), 1);
         }
     }
 }
@@ -117,7 +120,8 @@ fn group_that_acks_gives_way_only_where_loss_is_allowed() {
                 broker.take(lease("q", partition, "worker"));
                 broker.sleep(away_ms);
                 assert_eq!(broker.stream("a").is_ok(), gives_way, "{options} {away_ms}");
-                assert_eq!(broker.length("q"), Some(if gives_way { 0 } else { 10_000 }));
+                let (pending, skipped) = broker.backlog("worker").unwrap();
+                assert_eq!(pending + skipped, if gives_way { 30_000 } else { 10_000 });
             }
         }
     }
@@ -172,9 +176,8 @@ fn lease_and_parked_pop_count_as_use() {
 }
 
 #[test]
-fn only_unread_messages_outlast_the_last_cursor() {
+fn abandoned_cursors_keep_the_messages_that_no_group_has_read() {
     for mut broker in brokers() {
-        broker.configure("q", "{}");
         broker.take(pop("q", Some("a"), "first"));
         broker.push("q", "a", small(6_000)).unwrap();
         broker.take(pop("q", Some("a"), "second"));
@@ -196,50 +199,6 @@ fn visitors_that_have_left_make_room_for_new_ones() {
             broker.keep_reading(IDLE_MS);
             broker.take(pop("q", Some("b"), "next"));
             assert_eq!(broker.mesh.registry.cursors(), 2);
-        }
-    }
-}
-
-#[test]
-fn visitors_that_never_catch_up_do_not_pass_a_backlog_on() {
-    for (partition, deletes_groups) in [(Some("a"), false), (None, false), (Some("a"), true)] {
-        for mut broker in brokers() {
-            broker.keep_reading(0);
-            // A third of the queue's capacity is pushed in the idle time.
-            for visitor in 0..60 {
-                broker.push("q", "a", small(330)).unwrap();
-                broker.keep_reading(IDLE_MS / 10);
-                broker.take(Pop { batch: 1, ..pop("q", partition, &visitor.to_string()) });
-                if deletes_groups && visitor > 1 {
-                    let departed = (visitor - 2).to_string();
-                    let Pop { queue, group, .. } = pop("q", None, &departed);
-                    broker.call(Command::DeleteGroup { queue, group }).unwrap();
-                }
-            }
-            broker.check();
-        }
-    }
-}
-
-#[test]
-fn new_group_gives_up_only_consumed_messages_from_before_its_first_pop() {
-    for (auto_ack, kept) in [(true, 1_100), (false, 7_000)] {
-        for mut broker in brokers() {
-            broker.take(pop("q", Some("a"), "gone"));
-            broker.push("q", "a", small(6_001)).unwrap();
-            broker.sleep(IDLE_MS / 2);
-            broker.take(Pop { batch: 5_901, ..pop("q", Some("a"), "first") });
-            broker.take(Pop { batch: 1, auto_ack, ..pop("q", Some("a"), "new") });
-            broker.push("q", "a", small(1_000)).unwrap();
-            broker.sleep(IDLE_MS / 2 + 1_000);
-
-            assert!(broker.push("q", "a", small(9_000)).is_err());
-            assert_eq!(broker.removed(Removal::Cursors), 1);
-            // Without `autoAck`, the first message is awaiting its ack.
-            assert_eq!(broker.length("q"), Some(kept + u64::from(!auto_ack)));
-            broker.take(pop("q", Some("a"), "first"));
-            assert!(broker.take(pop("q", Some("a"), "new")).len() as u64 >= kept);
-            broker.check();
         }
     }
 }
@@ -279,7 +238,7 @@ fn full_broker_recovers_unless_the_idle_time_is_zero() {
         broker.take(pop("q", None, "old"));
         (0..).find(|it: &u32| broker.push(&it.to_string(), "a", large(100_000)).is_err());
         broker.keep_reading(IDLE_MS);
-        assert_eq!(broker.mesh.registry.broker().fill() <= 0.75, idle_ms > 0);
+        assert_eq!(broker.removed(Removal::Queues), 0);
         assert_eq!(broker.stream("a").is_ok(), idle_ms > 0);
 
         let before = broker.removed(Removal::Queues);
@@ -391,11 +350,12 @@ fn tenant_at_its_grant_loses_only_its_own_queues() {
 #[test]
 fn subscribers_that_come_and_go_miss_nothing_and_leak_nothing() {
     const ROOMS: [&str; 4] = ["a", "b", "c", "Default"];
-    let mut removed = 0;
+    let mut dropped = 0;
     for seed in 0..crate::default_seeds(300) {
         let mut random = Random::new(seed);
-        let mut broker = Broker::new(random.between(1, 4) as u16, random.chance(30), IDLE_MS);
-        broker.configure("q", r#"{"maxLength":12}"#);
+        let cores = random.between(1, 4) as u16;
+        let config = MeshConfig { cores, idle_ms: IDLE_MS, queue_length: 12, ..config() };
+        let mut broker = Broker::with_config(config, random.chance(30));
         // The last pop of each group and room, and the messages pushed since.
         let mut cursors = BTreeMap::<_, (_, BTreeSet<Bytes>)>::new();
         for step in 0..400 {
@@ -428,7 +388,7 @@ fn subscribers_that_come_and_go_miss_nothing_and_leak_nothing() {
         assert_eq!(broker.push("q", "a", small(12)), Ok(()), "seed {seed}");
         broker.call(Command::Delete(QueueName::new("q").unwrap())).unwrap();
         assert_eq!(broker.mesh.registry.cursors(), 0, "seed {seed}");
-        removed += broker.removed(Removal::Cursors);
+        dropped += broker.dropped();
     }
-    assert!(removed > 0);
+    assert!(dropped > 0);
 }

@@ -53,6 +53,9 @@ impl Model {
                     self.may_collect_ring(&queue, &ring),
                     "a partition was collected that is in use: {ring:?}"
                 );
+                for (group, skipped) in queue.groups.iter_mut().zip(ring.skipped) {
+                    group.earlier_skips += skipped;
+                }
                 self.coverage.partition_collected += 1;
             }
         }
@@ -255,10 +258,14 @@ impl Model {
         let of_group = |group: usize| GroupDepth {
             group: queue.groups[group].name.as_str().into(),
             pending: queue.rings.iter().map(|ring| ring.backlog(group)).sum(),
-            skipped: queue.rings.iter().map(|ring| ring.skipped[group]).sum(),
+            skipped: queue.groups[group].earlier_skips
+                + queue.rings.iter().map(|ring| ring.skipped[group]).sum::<u64>(),
         };
-        let has_cursor = |&group: &usize| queue.rings.iter().any(|ring| ring.is_held[group]);
-        let mut groups = Vec::from_iter(queue.live_groups().filter(has_cursor).map(of_group));
+        let is_listed = |&group: &usize| {
+            queue.groups[group].earlier_skips > 0
+                || queue.rings.iter().any(|ring| ring.is_held[group])
+        };
+        let mut groups = Vec::from_iter(queue.live_groups().filter(is_listed).map(of_group));
         groups.sort_by(|left, right| left.group.cmp(&right.group));
         let waiting = self.waiters.iter().filter(|waiter| waiter.queue_id == queue.queue_id);
         let pending_sum: u64 = partitions.iter().map(|entry| entry.pending).sum();

@@ -103,6 +103,8 @@ pub(crate) struct Group {
     pub(crate) name: String,
     pub(crate) holds_all: bool,
     pub(crate) uses_acks: bool,
+    /// The skips in partitions that have been collected.
+    pub(crate) earlier_skips: u64,
 }
 
 #[derive(Debug)]
@@ -562,9 +564,9 @@ impl Model {
         oldest.phase = Phase::Freed;
         oldest.dropped = true;
         for (state, skipped) in oldest.states.iter_mut().zip(skipped) {
-            if *state == State::Unread {
-                *skipped += 1;
-            } else if *state != State::Absent {
+            *skipped +=
+                u64::from(matches!(state, State::Unread | State::Pending { deliveries: 0, .. }));
+            if !matches!(state, State::Unread | State::Absent) {
                 *state = State::Done;
             }
         }
@@ -625,7 +627,8 @@ impl Model {
                 continue;
             }
             let queue = self.find_or_create(tenant, name);
-            let Waiter { group, partition, auto_ack, .. } = self.waiters[at].clone();
+            let Waiter { group, partition, .. } = self.waiters[at].clone();
+            let auto_ack = !old.groups[group].uses_acks;
             let group =
                 self.register(queue, &old.groups[group].name, partition.as_deref(), auto_ack);
             let waiter = &mut self.waiters[at];

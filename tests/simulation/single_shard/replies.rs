@@ -76,6 +76,8 @@ fn match_candidates(
         {
             check_delivered(ring, msg, state, next)?;
             if msg.phase == Phase::Consumed {
+                let is_recent = msg.pushed.after_ms(model.config.linger_ms) > model.now;
+                ensure!(is_recent, "{msg:?} has lingered for too long");
                 lingering = lingering.max(Some(msg.index));
             }
             taken.push(position);

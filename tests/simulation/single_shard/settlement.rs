@@ -280,8 +280,14 @@ impl Model {
         let by_time = waiter.first_seen.map_or(MonoTime::NEVER, |seen| {
             if window.ms == 0 { MonoTime::NEVER } else { seen.after_ms(window.ms) }
         });
+        // A window counts lingering messages that the pop then finds too old to deliver.
+        let too_old = queue.rings.iter().flat_map(|ring| &ring.messages).filter(|msg| {
+            msg.phase == Phase::Consumed
+                && msg.pushed.after_ms(self.config.linger_ms) <= self.now
+                && matches!(msg.states[waiter.group], State::Unread | State::Pending { .. })
+        });
         ensure!(
-            popped.messages.len() >= expected || by_time <= self.now,
+            popped.messages.len() + too_old.count() >= expected || by_time <= self.now,
             "a window closed with {} of {expected} messages: {waiter:?}",
             popped.messages.len()
         );

@@ -137,12 +137,11 @@ impl Test {
         self.run(Vec::new()).unwrap();
     }
 
-    /// Uses most of the broker's payload bytes, and lets the shards notice that.
+    /// Pushes as many payload bytes as the broker has.
     fn fill_memory(&mut self) {
-        let push = Push { payloads: vec![vec![b'1'; 1 << 20].into(); 7], ..messages("large", 0) };
+        let push = Push { payloads: vec![vec![b'1'; 1 << 20].into(); 8], ..messages("large", 0) };
         self.call("large", Command::Push(push)).unwrap();
         self.advance(100);
-        self.push("large", 1).unwrap();
     }
 
     fn exists(&self, queue: &str) -> bool {
@@ -308,6 +307,10 @@ fn cursor_that_is_held_by_name_and_by_wildcard_counts_as_one_removal() {
     test.call("room", Command::Pop(pop)).unwrap();
     test.advance(2 * IDLE_MS);
     test.pop("room", "present", None, true);
-    test.fill_memory();
+    while test.registry.overhead().pressure() != Some(Pressure::Severe) {
+        test.push(&format!("late.{}", test.registry.queue_count()), 1_000).unwrap();
+    }
+    test.advance(100);
+    test.pop("room", "present", None, true);
     assert_eq!(test.registry.abandoned().total(Removal::Cursors), 1);
 }

@@ -7,7 +7,9 @@
 mod abandoned;
 mod broker;
 mod cores;
+mod delivery_rules;
 mod expiry;
+mod gaps;
 mod generations;
 mod history;
 mod hops;

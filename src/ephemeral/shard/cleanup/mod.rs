@@ -7,3 +7,6 @@ pub(super) mod expiry;
 pub(super) mod linger;
 pub(super) mod reclaim;
 pub(super) mod unused;
+
+#[cfg(test)]
+mod tests;

@@ -15,6 +15,7 @@ mod history;
 mod hops;
 mod large_queues;
 mod presence;
+mod promises;
 mod quiescence;
 mod regressions;
 mod totals;

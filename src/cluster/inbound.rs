@@ -44,8 +44,18 @@ struct Peer {
     in_flight: RefCell<InFlight>,
     /// By client connection: a request that another thread is decoding, and those that follow it.
     backlogs: RefCell<HashMap<u32, VecDeque<(RequestId, PeerRequest)>>>,
-    /// By lease id: the action that requeues ephemeral messages if the peer cannot deliver them.
-    requeues: RefCell<HashMap<Uuid, Box<dyn FnOnce()>>>,
+    /// By lease id, until the peer has delivered the ephemeral messages.
+    requeues: RefCell<HashMap<Uuid, Requeue>>,
+}
+
+type Requeue = Box<dyn FnOnce(DeliveryFailure)>;
+
+/// Why a peer has not confirmed that a response reached its client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeliveryFailure {
+    NotDelivered,
+    /// The link closed after the response was sent.
+    OutcomeUnknown,
 }
 
 /// The unfinished requests of one link.
@@ -176,12 +186,12 @@ impl Inbound {
         self.complete(request_id, |id| Frame::Response { id, response })
     }
 
-    /// Registers `requeue` to run if the lease that [`Self::respond`] has just sent is released.
+    /// Registers `requeue` to run unless the lease that [`Self::respond`] has just sent is delivered.
     pub fn on_release(
         &self,
         request_id: RequestId,
         lease_id: Uuid,
-        requeue: impl FnOnce() + 'static,
+        requeue: impl FnOnce(DeliveryFailure) + 'static,
     ) {
         self.peers.borrow()[&request_id.generation]
             .requeues
@@ -266,6 +276,9 @@ impl Inbound {
         for lease_id in peer.link.take_unsent_leases() {
             self.release(&peer, lease_id);
         }
+        for requeue in peer.requeues.take().into_values() {
+            requeue(DeliveryFailure::OutcomeUnknown);
+        }
         self.host.on_link_event(LinkEvent::Closed(id));
         Ok(())
     }
@@ -287,7 +300,7 @@ impl Inbound {
     fn release(&self, peer: &Peer, lease_id: Uuid) {
         let requeue = peer.requeues.borrow_mut().remove(&lease_id);
         match requeue {
-            Some(requeue) => requeue(),
+            Some(requeue) => requeue(DeliveryFailure::NotDelivered),
             None => self.host.release(lease_id),
         }
     }

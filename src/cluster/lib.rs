@@ -51,7 +51,7 @@ pub use frame::{PeerRequest, PeerResponse};
 pub use handshake::{Handshake, PEER_PATH};
 pub use heartbeat::{EngineHealth, HeartbeatConfig, HeartbeatThread};
 pub use host::{Decoded, Host, LeaderError, Preparation, SpoolState};
-pub use inbound::Inbound;
+pub use inbound::{DeliveryFailure, Inbound};
 pub use leader_client::{LeaderClient, RequestKind};
 pub use messages::{LinkEvent, MessageLink};
 pub use outbound::RemoteDelivery;

@@ -36,12 +36,9 @@ impl Losses {
         self.is_incomplete.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns [`Self::has_new_gap`].
+    /// Returns `false` if there was a gap already.
     pub(crate) fn set_gap(&self) -> bool {
-        if !self.has_gap() {
-            self.gap.store(NEW_GAP, Ordering::SeqCst);
-        }
-        self.has_new_gap()
+        !self.has_gap() && self.gap.swap(NEW_GAP, Ordering::SeqCst) == NO_GAP
     }
 
     pub(crate) fn has_gap(&self) -> bool {

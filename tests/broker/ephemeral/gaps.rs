@@ -4,9 +4,10 @@ use serde_json::{Value, json};
 
 use super::UNTIL_WOKEN;
 use crate::durable::fixture::WAIT_TIMEOUT;
+use crate::support::link::Link;
 use crate::support::queue::{name_with_owners, numbers, payloads};
 use crate::support::{
-    Broker, BrokerBuilder, Cluster, Message, ParkedPop, Queue, Response, each_setup,
+    Broker, BrokerBuilder, Cluster, Database, Message, ParkedPop, Queue, Response, each_setup,
     eventually_within,
 };
 
@@ -132,5 +133,28 @@ fn gaps_are_forwarded_and_follow_a_move() {
             moved.try_push(None, &numbers(0..1)).status == 201
         });
         assert!(pop(&moved, WHOLE_QUEUE).0);
+    }
+}
+
+/// The consumer may already have popped again, through another broker.
+#[test]
+fn response_that_is_lost_between_brokers_gives_the_next_pop_a_gap() {
+    for query in [WHOLE_QUEUE, ONE_PARTITION] {
+        let link = Link::start();
+        let Cluster { brokers: [broker, owner], .. } =
+            &Cluster::<2>::start_on(Database::create(), |index, builder| {
+                if index == 1 { builder.start_behind(&link) } else { builder.start() }
+            });
+        let queue = owner.queue_named(&name_with_owners(2, 1, 2));
+        let _parked = subscribe(broker, &queue, query);
+        link.set_responses_blocked(true);
+        queue.push_to("p", &numbers(0..1));
+        // The owner returns the pop instead, if it notices the stall before the push.
+        let mut received = pop(&queue, query);
+        link.cut();
+        if received == (false, vec![]) {
+            received = pop(&queue, &format!("{query}&{UNTIL_WOKEN}"));
+        }
+        assert!(received.0 || received.1 == numbers(0..1), "{received:?}");
     }
 }

@@ -209,7 +209,7 @@ impl Shard {
     }
 
     /// Parks a pop of a deleted queue on a new queue with the same name, keeping its position and
-    /// deadline. If the queue has moved to another broker, the pop returns empty.
+    /// deadline. If the queue has moved to another broker, the pop returns without messages.
     pub(crate) fn repark(
         &mut self,
         event: &mut Event<'_>,

@@ -298,8 +298,12 @@ impl Shard {
         self.wake_after(event, &waiter);
     }
 
-    /// Wakes the waiters that `left` may have blocked with its open window or pending retry.
+    /// Wakes the waiters that `left` may have blocked with its open window or pending retry, and
+    /// passes on a gap that it has not reported.
     pub(crate) fn wake_after(&mut self, event: &mut Event<'_>, left: &Waiter) {
+        if left.gaps && self.has_gap(left.selector) {
+            self.wake_for_gap(left.selector);
+        }
         match left.wake_at {
             Some(_) => self.wake_selected(event, left.selector),
             None => self.wake_if_windowed(event, left.selector),

@@ -24,14 +24,17 @@ impl Shard {
 
     pub(crate) fn set_gap(&mut self, selector: RingSelector) {
         let group = &self.queues[selector.queue].groups[selector.group];
-        let may_wake = match selector.ring.filter(|_| !group.holds_all()) {
+        let is_new = match selector.ring.filter(|_| !group.holds_all()) {
             Some(ring) => {
                 !std::mem::replace(&mut self.rings[ring].groups[selector.group].has_gap, true)
             }
             None => group.shared.losses.set_gap(),
         };
-        if may_wake {
+        // An earlier gap from another partition has not woken the pops of this one.
+        if is_new || group.shared.losses.has_new_gap() {
             self.wake_for_gap(selector);
+        }
+        if is_new {
             self.schedule_ready_notification(selector.queue, selector.group);
         }
     }

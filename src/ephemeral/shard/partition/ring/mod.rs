@@ -285,6 +285,7 @@ impl Ring {
         }
         if self.slots.get(sequence).is_none() {
             // The message was lingering and has been freed, so it cannot be redelivered.
+            self.groups.record_loss(group, 0);
             return AckOutcome::Unknown;
         }
         if is_expired {
@@ -445,6 +446,8 @@ impl Ring {
                 break;
             };
             let Some(slot) = self.slots.get(sequence) else {
+                // The message was lingering, and was freed while it awaited redelivery.
+                self.groups.record_loss(take.group, 0);
                 continue;
             };
             if self.is_expired(now, ring_options, slot) {
@@ -457,6 +460,7 @@ impl Ring {
             if !live && slot.pushed.after_ms(ring_options.linger_ms) <= now {
                 *steps -= 1;
                 self.slots.free_lingering(sequence);
+                self.group(take.group).redeliveries.extend(pending);
                 self.group(take.group).cursor = cursor.max(sequence + 1);
                 continue;
             }

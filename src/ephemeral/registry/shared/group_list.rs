@@ -134,6 +134,15 @@ impl SharedQueue {
         self.change_group(group, |group| group.release_hold(hold)).unsigned_abs()
     }
 
+    /// Records the use of a group that another shard may be deleting as abandoned. Returns `false`
+    /// if it is deleted: it must then receive nothing, because its next pop would repeat that.
+    #[cold]
+    pub(crate) fn resume_group(&self, now: MonoTime, group: &SharedGroup, hold: Hold) -> bool {
+        let _groups = self.lock_groups();
+        group.touch(now, hold);
+        !group.is_deleted()
+    }
+
     /// Deletes the groups for which `should_delete` is true, and returns their number. The caller
     /// must notify [`Self::shards`].
     pub(crate) fn delete_groups(&self, mut should_delete: impl FnMut(&SharedGroup) -> bool) -> u64 {

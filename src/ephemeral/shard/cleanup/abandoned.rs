@@ -24,7 +24,7 @@ use crate::shard::Shard;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
 use crate::shard::partition::{Abandoned, Group, Progress};
-use crate::shard::queue::{QueueGroup, queue_ref};
+use crate::shard::queue::{LocalQueue, QueueGroup, queue_ref};
 use crate::types::Shortage;
 use queen_types::{MonoTime, TenantId, limits};
 
@@ -151,7 +151,7 @@ impl Shard {
         self.make_cursors_dormant(event.now, key);
         let progress =
             self.with_ring(key, |ring, changes| ring.skip_abandoned(steps, changes)).value;
-        self.review_cursors(event.now, key);
+        self.wake_cursors(key);
         *steps = steps.saturating_sub(self.rings[key].groups.len());
         let Some(abandoned) = &mut self.rings[key].abandoned else {
             return progress;
@@ -159,18 +159,28 @@ impl Shard {
         abandoned.shortage = abandoned.shortage.max(Some(shortage));
         abandoned.is_listed = false;
         if progress == Progress::Finished && abandoned.shortage.take() == Some(Shortage::Overhead) {
-            let deleted = self.delete_cursors(event, key, |group, cursor| {
-                let has_consumed = if group.holds_all() {
-                    group.shared.has_consumed()
-                } else {
-                    cursor.has_consumed
-                };
-                cursor.is_abandoned && !has_consumed
-            });
-            let queue = &self.queues[self.rings[key].queue].shared;
-            self.registry.abandoned().record(event.now, Removal::Cursors, deleted, queue);
+            self.delete_abandoned_cursors(event, key);
         }
         progress
+    }
+
+    fn delete_abandoned_cursors(&mut self, event: &mut Event<'_>, key: RingId) {
+        self.review_cursors(event.now, key);
+        let is_deletable = |cursor: &Group| cursor.is_abandoned && !cursor.has_consumed;
+        let deleted =
+            self.delete_cursors(event, key, |group, it| !group.holds_all() && is_deletable(it));
+        let queue = self.rings[key].queue;
+        self.registry.abandoned().record(
+            event.now,
+            Removal::Cursors,
+            deleted,
+            &self.queues[queue].shared,
+        );
+        // A group that holds all partitions can only go as a whole.
+        if self.rings[key].groups.iter().any(is_deletable) {
+            self.delete_abandoned_groups(event, queue);
+            self.sync_ring(key);
+        }
     }
 
     /// Drops the old messages of the unattended rings of a full queue, if its rules allow that.
@@ -244,34 +254,37 @@ impl Shard {
         deleted
     }
 
-    /// Deletes abandoned groups to admit another group or cursor. Returns whether there were any.
-    /// Those that have to skip first follow at the deadlines of their rings.
+    /// Makes room for a group or cursor, and returns whether that has deleted any group yet. Those
+    /// that have to skip first follow at the deadlines of their rings.
     #[cold]
-    pub(crate) fn delete_abandoned_groups(
-        &mut self,
-        event: &mut Event<'_>,
-        queue: QueueId,
-    ) -> bool {
+    pub(crate) fn make_room_for_cursor(&mut self, event: &mut Event<'_>, queue: QueueId) -> bool {
         if self.queues[queue].partitions.len() >= limits::PARTITIONS_MAX {
+            // Deleting groups would not admit another partition.
             return false;
         }
-        let (now, rules) = (event.now, self.cursor_rules(event.now, queue));
-        let shared = Arc::clone(&self.queues[queue].shared);
-        let (mut cursors, mut must_skip) = (0, false);
-        let deleted = shared.delete_groups(|group| {
-            let is_abandoned = rules.is_abandoned(group);
-            if !is_abandoned || group.has_consumed() {
-                must_skip |= is_abandoned;
-                return false;
-            }
-            cursors += group.cursors(shared.partitions()) as u64;
-            true
-        });
-        must_skip &= shared.shortage_at(Shortage::Overhead).after_ms(ADMISSION_INTERVAL_MS) <= now;
-        if must_skip {
-            shared.report_shortage(now, Shortage::Overhead);
+        let has_deleted = self.delete_abandoned_groups(event, queue);
+        let rules = self.cursor_rules(event.now, queue);
+        let LocalQueue { shared, groups, .. } = &self.queues[queue];
+        if shared.shortage_at(Shortage::Overhead).after_ms(ADMISSION_INTERVAL_MS) <= event.now
+            && groups.iter().any(|group| !group.is_deleted() && rules.is_abandoned(&group.shared))
+        {
+            shared.report_shortage(event.now, Shortage::Overhead);
             self.review_everywhere(event, queue);
         }
+        has_deleted
+    }
+
+    fn delete_abandoned_groups(&mut self, event: &mut Event<'_>, queue: QueueId) -> bool {
+        let (now, rules) = (event.now, self.cursor_rules(event.now, queue));
+        let shared = Arc::clone(&self.queues[queue].shared);
+        let mut cursors = 0;
+        let deleted = shared.delete_groups(|group| {
+            let is_deletable = rules.is_abandoned(group) && !group.has_consumed();
+            if is_deletable {
+                cursors += group.cursors(shared.partitions()) as u64;
+            }
+            is_deletable
+        });
         if deleted > 0 {
             self.registry.abandoned().record(now, Removal::Cursors, cursors, &shared);
             self.send_refresh(event, &queue_ref(&shared), shared.shards());

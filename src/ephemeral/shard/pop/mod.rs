@@ -26,12 +26,15 @@ use queen_types::{BufferCharge, RequestError, RequestId, TenantId};
 /// The cost of a ring that has nothing to deliver, in the unit of [`limits::EXPIRE_STEP_MAX`].
 const EMPTY_RING_STEPS: usize = 8;
 
+/// Half of the shortest idle time. A group that has popped more recently cannot be abandoned.
+const RETURN_AFTER_MS: u64 = 500;
+
 enum PopAttempt {
     Done(Reply),
     /// The pop was parked or sent to another shard.
     Deferred,
-    /// The queue was removed before the pop could park; look up the name again.
-    QueueRemoved,
+    /// The queue or the group was removed meanwhile; look up the names again.
+    Removed,
 }
 
 impl Shard {
@@ -54,7 +57,7 @@ impl Shard {
             match self.pop_from(event, request_id, selector, pop) {
                 PopAttempt::Done(reply) => return Ok(Some(reply)),
                 PopAttempt::Deferred => return Ok(None),
-                PopAttempt::QueueRemoved => {}
+                PopAttempt::Removed => {}
             }
         }
         Err(Shard::REMOVED_REPEATEDLY)
@@ -68,7 +71,14 @@ impl Shard {
         selector: RingSelector,
         pop: &Pop<'_>,
     ) -> PopAttempt {
-        self.queues[selector.queue].shared.touch(event.now);
+        let LocalQueue { shared, groups, .. } = &self.queues[selector.queue];
+        shared.touch(event.now);
+        let (group, hold) = (&groups[selector.group].shared, Hold::of(selector.ring));
+        if group.touched(hold).after_ms(RETURN_AFTER_MS) <= event.now
+            && !shared.resume_group(event.now, group, hold)
+        {
+            return PopAttempt::Removed;
+        }
         self.touch_group(event.now, selector);
         let mode = match pop {
             Pop { transient: true, .. } => PopMode::Transient,
@@ -106,7 +116,7 @@ impl Shard {
                 let err = self.no_room_error(selector.queue, take.auto_ack);
                 return PopAttempt::Done(Reply::Rejected(err));
             }
-            let is_over = wait_ms == 0 && (pop.batch == 0 || !self.is_interrupted(event, selector));
+            let is_over = wait_ms == 0 && !self.is_interrupted(event, selector);
             if is_over || !messages.is_empty() {
                 let has_messages = !messages.is_empty();
                 self.record_poller(event.now, selector.queue, request_id, take, has_messages);
@@ -143,7 +153,7 @@ impl Shard {
         };
         let waiter_id = self.waiters.next_id(pop.since.unwrap_or(event.now));
         if self.park(event.now, waiter_id, waiter).is_err() {
-            return PopAttempt::QueueRemoved;
+            return PopAttempt::Removed;
         }
         self.retry_if_interrupted(event, waiter_id);
         if windowed {
@@ -181,7 +191,7 @@ impl Shard {
             None => self.find_or_create_queue(event, tenant, queue)?,
         };
         let mut selector = self.resolve_in_queue(event, queue, group, partition);
-        if selector.is_err() && self.delete_abandoned_groups(event, queue) {
+        if selector.is_err() && self.make_room_for_cursor(event, queue) {
             selector = self.resolve_in_queue(event, queue, group, partition);
         }
         // A rejected pop must not leave a new queue behind.
@@ -254,7 +264,7 @@ impl Shard {
             // replacement only at a lookup, and until then would not count expiries for the group.
             self.send_refresh(event, &local.queue_ref(), local.shared.shards());
         }
-        // The cursors of a group expire singly only once it names a partition.
+        // Rings schedule the expiry of a group's cursors only once it names a partition.
         let starts_expiry = local.options.group_expires_ms.is_some()
             && (shared.scope(), shared.named_partitions()) == (GroupScope::All, 1);
         self.sync_replaced_groups(event, queue);

@@ -181,7 +181,7 @@ impl Shard {
             None => self
                 .check_fits_empty(Some(queue), name, needed.messages, needed.bytes)
                 .and_then(|()| match self.check_partition_fits(queue) {
-                    Err(_) if self.delete_abandoned_groups(event, queue) => {
+                    Err(_) if self.make_room_for_cursor(event, queue) => {
                         self.check_partition_fits(queue)
                     }
                     result => result,

@@ -22,7 +22,7 @@ const DELETION_WAIT_MS: u64 = 1_000;
 const CURSORS_WAIT_MS: u64 = 10;
 
 /// The listed queues that are examined for one new queue beyond `maxQueues`.
-const EXAMINED_QUEUES_MAX: usize = 1_024;
+const EXAMINED_QUEUES_MAX: usize = 128;
 
 const LOG_INTERVAL_MS: u64 = 10_000;
 

@@ -1,7 +1,7 @@
 //! Finds the group or partition that fills a queue, for its error and the attention list.
 //!
-//! Shards report a partition of a nearly full queue whenever they review it, which costs pushes and
-//! pops nothing. A rejected push asks them for a *survey* of all partitions.
+//! Shards report a partition of a nearly full queue whenever they review it, not at each push or
+//! pop. A rejected push asks them for a *survey* of all partitions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -6,13 +6,14 @@
 //! | Shortage | The ring is found through | Effect |
 //! |---|---|---|
 //! | A push does not fit the queue | `LocalQueue::by_expiry` | They skip what others have consumed |
-//! | It still does not fit | `LocalQueue::by_age` | An *unattended* ring drops its old messages |
+//! | It still does not fit | `LocalQueue::by_age` | An unattended ring drops its old messages |
 //! | A push does not fit the tenant or broker | [`AbandonedQueues`] | They skip |
 //! | Overhead is short | [`AbandonedQueues`] | They skip, and are deleted |
 //! | A group or cursor does not fit | Its queue | They skip, and are deleted |
 //!
-//! A returning consumer starts at the oldest stored message, so a cursor is deleted only once no
-//! stored message is behind it. Marks can be stale, so each of these effects starts with a review.
+//! A returning consumer starts at the oldest stored message, so a shortage deletes a cursor only if
+//! none that it has received is stored. A ring is *unattended* if it has old messages and no cursor in
+//! use. These marks can be stale, so each effect starts with a review.
 //!
 //! [`AbandonedQueues`]: crate::registry::AbandonedQueues
 
@@ -30,6 +31,9 @@ use queen_types::{MonoTime, TenantId, limits};
 
 /// Groups and cursors that do not fit cause a review of all partitions at most this often.
 const ADMISSION_INTERVAL_MS: u64 = 1_000;
+
+/// Each departed visitor causes a review, so reviews are one tick further apart for this many cursors.
+const CURSORS_PER_TICK: usize = 32;
 
 /// Commands check this often whether memory is short.
 const CHECK_INTERVAL_MS: u64 = 10;
@@ -60,6 +64,8 @@ impl Shard {
         let oldest_stored = ring.slots.oldest_stored().unwrap_or(u64::MAX);
         let mut may_have_changed = ring.review_at <= now;
         let mut review_at = if may_have_changed { MonoTime::NEVER } else { ring.review_at };
+        let pause_ticks = 1 + (ring.groups.len() / CURSORS_PER_TICK) as u64;
+        let earliest_review_at = now.after_ms(pause_ticks * self.settings.ttl_tick_ms);
         let mut count = 0;
         for cursor in ring.groups.iter_mut() {
             let group = &queue.groups[cursor.id];
@@ -75,7 +81,7 @@ impl Shard {
                 abandoned_at
             };
             let next = next.min(rules.expires_at(group, cursor));
-            review_at = review_at.min(next.max(now.after_ms(self.settings.ttl_tick_ms)));
+            review_at = review_at.min(next.max(earliest_review_at));
         }
 
         if count == 0 {
@@ -85,11 +91,11 @@ impl Shard {
             let new = || Box::new(Abandoned { seen_shortage_at, ..Abandoned::default() });
             let abandoned = ring.abandoned.get_or_insert_with(new);
             abandoned.cursors = count;
-            if may_have_changed {
-                abandoned.skip_from = Some(0);
-            }
             let since = std::mem::replace(&mut abandoned.seen_shortage_at, seen_shortage_at);
             abandoned.shortage = abandoned.shortage.max(queue.shared.shortage_since(since));
+            if may_have_changed {
+                ring.restart_skipping();
+            }
         }
 
         let oldest = ring.oldest_pushed().filter(|_| usize::from(count) == ring.groups.len());
@@ -112,7 +118,8 @@ impl Shard {
         self.reload_options(event, queue);
     }
 
-    /// Makes the abandoned cursors dormant, unless a push has more to do for them than to count.
+    /// Makes the abandoned cursors dormant, except those whose redeliveries, ready list or window a
+    /// push may have to update.
     #[cold]
     pub(crate) fn make_cursors_dormant(&mut self, now: MonoTime, key: RingId) {
         let rules = self.cursor_rules(now, self.rings[key].queue);
@@ -157,7 +164,7 @@ impl Shard {
             return progress;
         };
         abandoned.shortage = abandoned.shortage.max(Some(shortage));
-        abandoned.is_listed = false;
+        abandoned.needs_listing = false;
         if progress == Progress::Finished && abandoned.shortage.take() == Some(Shortage::Overhead) {
             self.delete_abandoned_cursors(event, key);
         }
@@ -222,7 +229,8 @@ impl Shard {
         }
     }
 
-    /// Releases the holds behind the selected cursors, and returns the number of cursors that end.
+    /// Deletes the selected cursors, and returns the number that end. A group that held all
+    /// partitions keeps only those that it has named.
     fn delete_cursors(
         &mut self,
         event: &mut Event<'_>,

@@ -13,7 +13,7 @@ use queen_types::MonoTime;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DeadlineKind {
-    /// Lease expiry, TTL, shrinking or idle collection of a ring (partition).
+    /// Lease expiry, TTL, a review, a shortage, shrinking or idle collection of a ring (partition).
     Ring(RingRef),
     /// Collection of a queue, or hibernation of one without a ring: (key, generation).
     Queue(QueueId, u64),

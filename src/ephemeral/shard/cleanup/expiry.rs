@@ -116,7 +116,7 @@ impl Shard {
                     }
                 }
             }
-            if event.pop_steps == 0 {
+            if event.pop_steps == 0 || steps == 0 {
                 // The command that follows in this event must not be interrupted as well.
                 event.refill_pop_steps();
                 self.pause(event.now);
@@ -130,7 +130,7 @@ impl Shard {
         self.is_pause_pending = true;
     }
 
-    /// Each expired message or lease consumes one of `steps`.
+    /// Each expired message or lease, and each reviewed cursor, consumes one of `steps`.
     fn on_ring_deadline(
         &mut self,
         event: &mut Event<'_>,
@@ -177,6 +177,7 @@ impl Shard {
         {
             return Progress::OutOfSteps;
         }
+        *steps = steps.saturating_sub(self.rings[key].groups.awake_count());
         if !self.hibernate(event.now, queue) {
             self.arm_ring(event.now, key);
         }
@@ -222,11 +223,11 @@ impl Shard {
         if ring.shortage().is_some() {
             at = now;
         }
-        if ring.may_skip() {
-            self.list_for_shortage(now, key);
-            if !is_empty && self.options(queue).policy == Policy::Reject {
+        if ring.abandoned.is_some() {
+            if ring.may_skip() && !is_empty && self.options(queue).policy == Policy::Reject {
                 can_free_at = MonoTime::ZERO;
             }
+            self.list_for_shortage(now, key);
         }
         if can_free_at != indexed_expiry {
             self.index_by_expiry(key, can_free_at);
@@ -258,7 +259,7 @@ impl Shard {
         if !self.can_hibernate(queue)
             && let Some(abandoned) =
                 self.rings[key].abandoned.as_mut().filter(|it| it.shortage.is_none())
-            && !std::mem::replace(&mut abandoned.is_listed, true)
+            && std::mem::take(&mut abandoned.needs_listing)
         {
             self.registry.abandoned().insert(now, &self.queues[queue].shared);
         }

@@ -50,6 +50,7 @@ impl Cursors {
         first.into_iter().chain(rest)
     }
 
+    /// Whether [`Self::make_dormant`] is in effect, even if it selected no cursor.
     pub(crate) fn has_dormant(&self) -> bool {
         self.dormant.is_some()
     }
@@ -138,6 +139,7 @@ impl Deref for Cursors {
     }
 }
 
+/// Wakes the dormant cursors.
 impl DerefMut for Cursors {
     #[inline]
     fn deref_mut(&mut self) -> &mut [Group] {
@@ -155,6 +157,7 @@ impl Index<GroupId> for Cursors {
     }
 }
 
+/// Wakes the dormant cursors, if this is one of them.
 impl IndexMut<GroupId> for Cursors {
     #[inline(always)]
     fn index_mut(&mut self, id: GroupId) -> &mut Group {

@@ -46,7 +46,7 @@ impl Dormant {
             self.new_live -= 1;
             self.new_dropped += 1;
         } else if is_oldest {
-            // New messages stay live only if there is a dormant cursor.
+            // If no cursor is dormant, `new_live` includes consumed messages.
             self.old_live = (live - 1).saturating_sub(self.new_live);
         }
         sequence >= self.tail || is_oldest

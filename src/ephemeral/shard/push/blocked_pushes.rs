@@ -221,7 +221,7 @@ impl Shard {
 }
 
 const EXPIRY_TIMEOUT: RequestError = RequestError::Overloaded {
-    text: "timed out removing the queue's expired messages; retry shortly",
+    text: "timed out removing the queue's expired or abandoned messages; retry shortly",
 };
 
 const TOO_MANY_PUSHES: RequestError =

@@ -196,7 +196,7 @@ impl Shard {
         Ok(ReserveOutcome::QueueRemoved)
     }
 
-    /// Removes expired messages, which must not cause a rejection. Returns `true` if
+    /// Removes expired and abandoned messages, which must not cause a rejection. Returns `true` if
     /// the push has to wait for another shard to do the same, or for more steps.
     fn reclaim_expired(
         &mut self,

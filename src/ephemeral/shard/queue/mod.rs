@@ -112,7 +112,7 @@ pub(crate) struct LocalQueue {
     /// The last value of `SharedQueue::group_replacements` that was applied.
     pub(crate) group_replacements: u32,
     /// The rings in which a TTL or an abandoned cursor will let a push free messages, by a lower
-    /// bound on that time.
+    /// bound on that time. It is zero if a cursor can skip.
     pub(crate) by_expiry: RingIndex,
     /// The rings whose oldest message a full queue may drop, by its push time: all of them with
     /// `dropOldest`, and otherwise the unattended ones.

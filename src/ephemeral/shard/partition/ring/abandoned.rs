@@ -14,8 +14,8 @@ pub(crate) struct Abandoned {
     /// The first message that they may be able to skip. A full queue would otherwise scan the same
     /// messages for every push.
     pub(crate) skip_from: Option<u64>,
-    /// Whether the queue has been added to `AbandonedQueues` since the last skip.
-    pub(crate) is_listed: bool,
+    /// Whether there is more to skip or delete, so that `AbandonedQueues` has to list the queue.
+    pub(crate) needs_listing: bool,
     /// The shortage for which the ring has yet to make room.
     pub(crate) shortage: Option<Shortage>,
     /// The last `SharedQueue::shortage_at` that the ring has seen.
@@ -45,8 +45,26 @@ impl Ring {
     /// Records that only `groups` groups still need a message, which may all be abandoned.
     pub(super) fn note_needed_by(&mut self, sequence: u64, groups: u16) {
         if let Some(abandoned) = self.abandoned.as_mut().filter(|it| groups <= it.cursors) {
+            abandoned.needs_listing |= abandoned.skip_from.is_none();
             abandoned.skip_from = Some(sequence.min(abandoned.skip_from.unwrap_or(u64::MAX)));
         }
+    }
+
+    /// Has the next skip start at the oldest message, because the cursors in use have changed.
+    pub(crate) fn restart_skipping(&mut self) {
+        let oldest = self.slots.oldest_live().filter(|&oldest| oldest < self.skip_end());
+        if let Some(abandoned) = &mut self.abandoned {
+            abandoned.skip_from = oldest;
+            abandoned.needs_listing = true;
+        }
+    }
+
+    /// No message from here on can be skipped.
+    fn skip_end(&self) -> u64 {
+        let slowest_in_use =
+            self.groups.iter().filter(|it| !it.is_abandoned).map(|it| it.cursor).min();
+        let furthest = || self.groups.iter().map(|it| it.cursor).fold(self.forwarded.end, u64::max);
+        slowest_in_use.unwrap_or_else(furthest)
     }
 
     /// Drops the messages that some group has consumed, and that only abandoned cursors need.
@@ -56,9 +74,7 @@ impl Ring {
         };
         let in_use =
             Vec::from_iter(self.groups.awake_ids().filter(|&id| !self.groups[id].is_abandoned));
-        let slowest_in_use = in_use.iter().map(|&id| self.groups[id].cursor).min();
-        let furthest = self.groups.iter().map(|it| it.cursor).fold(self.forwarded.end, u64::max);
-        let end = slowest_in_use.unwrap_or(furthest);
+        let end = self.skip_end();
         while let Some(sequence) = self.slots.first_stored_in(from.min(end)..end) {
             if *steps == 0 {
                 self.note_needed_by(sequence, 0);

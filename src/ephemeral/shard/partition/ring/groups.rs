@@ -95,7 +95,7 @@ impl Ring {
         let expiring = self.expiring.keys().next().copied();
         if let Some(oldest) = lower_limit(self.slots.oldest_live(), expiring) {
             self.recount = oldest..self.slots.tail();
-            self.note_needed_by(oldest, 0);
+            self.restart_skipping();
         }
     }
 

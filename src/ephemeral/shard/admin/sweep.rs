@@ -153,7 +153,7 @@ impl Shard {
             }
             if !is_deleted {
                 group.shared.losses.add_skipped(cursor.skipped);
-                group.set_has_consumed(cursor, false);
+                group.set_has_stored_deliveries(cursor, false);
                 if cursor.in_use {
                     group.shared.end_use(touched);
                 }

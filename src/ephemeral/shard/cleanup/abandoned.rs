@@ -69,7 +69,7 @@ impl Shard {
         let mut count = 0;
         for cursor in ring.groups.iter_mut() {
             let group = &queue.groups[cursor.id];
-            group.set_has_consumed(cursor, oldest_stored < cursor.cursor);
+            group.set_has_stored_deliveries(cursor, oldest_stored < cursor.cursor);
             let abandoned_at = rules.abandoned_at(group, cursor);
             let was_abandoned = std::mem::replace(&mut cursor.is_abandoned, abandoned_at <= now);
             may_have_changed |= cursor.is_abandoned != was_abandoned;
@@ -173,7 +173,7 @@ impl Shard {
 
     fn delete_abandoned_cursors(&mut self, event: &mut Event<'_>, key: RingId) {
         self.review_cursors(event.now, key);
-        let is_deletable = |cursor: &Group| cursor.is_abandoned && !cursor.has_consumed;
+        let is_deletable = |cursor: &Group| cursor.is_abandoned && !cursor.has_stored_deliveries;
         let deleted =
             self.delete_cursors(event, key, |group, it| !group.holds_all() && is_deletable(it));
         let queue = self.rings[key].queue;
@@ -287,7 +287,7 @@ impl Shard {
         let shared = Arc::clone(&self.queues[queue].shared);
         let mut cursors = 0;
         let deleted = shared.delete_groups(|group| {
-            let is_deletable = rules.is_abandoned(group) && !group.has_consumed();
+            let is_deletable = rules.is_abandoned(group) && !group.has_stored_deliveries();
             if is_deletable {
                 cursors += group.cursors(shared.partitions()) as u64;
             }

@@ -1,6 +1,6 @@
 //! Decides when the cursors of a queue are abandoned, and when they expire.
 
-use super::unused::Period;
+use super::unused::ExpiryPeriod;
 use crate::registry::{PopMode, SharedGroup};
 use crate::shard::partition::Group;
 use crate::shard::queue::{LocalQueue, QueueGroup};
@@ -16,7 +16,7 @@ pub(super) struct CursorRules {
     implicit_ms: Option<u64>,
     /// How long a cursor must be unused before the queue's options allow it to lose messages.
     lossy_ms: Option<u64>,
-    expiry: Period,
+    expiry: ExpiryPeriod,
 }
 
 fn after(start: MonoTime, period_ms: Option<u64>) -> MonoTime {

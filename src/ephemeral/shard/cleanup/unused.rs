@@ -25,15 +25,15 @@ use queen_types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
 
 /// An expiry period, and the time before which idleness does not count.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Period {
+pub(crate) struct ExpiryPeriod {
     ms: Option<u64>,
     since: MonoTime,
 }
 
-impl Period {
+impl ExpiryPeriod {
     pub(super) fn update(&mut self, now: MonoTime, ms: Option<u64>) {
         if self.ms != ms {
-            *self = Period { ms, since: now };
+            *self = ExpiryPeriod { ms, since: now };
         }
     }
 
@@ -45,8 +45,8 @@ impl Period {
 #[derive(Debug)]
 pub(crate) struct UnusedTimer {
     shared: Arc<SharedQueue>,
-    queue: Period,
-    groups: Period,
+    queue: ExpiryPeriod,
+    groups: ExpiryPeriod,
     /// The time of its current entry in the deadline queue.
     pub(crate) armed: MonoTime,
     /// `QueueRegistry::pause_changes` at the last deadline. A pause restarts the idle periods.
@@ -130,8 +130,8 @@ impl Shard {
         }
         let timer = self.unused.timers.entry(generation).or_insert_with(|| UnusedTimer {
             shared: Arc::clone(&local.shared),
-            queue: Period::default(),
-            groups: Period::default(),
+            queue: ExpiryPeriod::default(),
+            groups: ExpiryPeriod::default(),
             armed: MonoTime::NEVER,
             pause_changes: self.registry.pause_changes(),
         });

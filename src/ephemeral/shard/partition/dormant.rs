@@ -14,8 +14,8 @@ pub(super) struct Dormant {
     pub(super) awake: Vec<GroupId>,
     /// The lowest dormant cursor.
     pub(super) slowest: u64,
-    /// The lowest one with [`Group::has_consumed`].
-    pub(super) slowest_with_consumed: u64,
+    /// The lowest one with [`Group::has_stored_deliveries`].
+    pub(super) slowest_with_deliveries: u64,
     /// The tail at that time. Messages from here on are *new*, and every dormant cursor needs them.
     tail: u64,
     pub(super) new_live: u64,
@@ -28,11 +28,11 @@ pub(super) struct Dormant {
 impl Dormant {
     pub(super) fn new(groups: &[Group], tail: u64) -> Dormant {
         let dormant = || groups.iter().filter(|it| it.is_dormant);
-        let consumers = dormant().filter(|it| it.has_consumed);
+        let consumers = dormant().filter(|it| it.has_stored_deliveries);
         Dormant {
             awake: groups.iter().filter(|it| !it.is_dormant).map(|it| it.id).collect(),
             slowest: dormant().map(|it| it.cursor).min().unwrap_or(u64::MAX),
-            slowest_with_consumed: consumers.map(|it| it.cursor).min().unwrap_or(u64::MAX),
+            slowest_with_deliveries: consumers.map(|it| it.cursor).min().unwrap_or(u64::MAX),
             tail,
             new_live: 0,
             new_dropped: 0,

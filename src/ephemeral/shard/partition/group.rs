@@ -25,7 +25,7 @@ pub(crate) struct Group {
     /// If set, `unread` and `skipped` are out of date; see `dormant`.
     pub(super) is_dormant: bool,
     /// Whether a message that the group has received may still be stored.
-    pub(crate) has_consumed: bool,
+    pub(crate) has_stored_deliveries: bool,
     /// Live messages at or above the cursor.
     pub(crate) unread: u64,
     /// Messages dropped before this group consumed them, which the shard has not published yet.
@@ -56,7 +56,7 @@ impl Group {
             cursor,
             is_abandoned: false,
             is_dormant: false,
-            has_consumed: false,
+            has_stored_deliveries: false,
             unread,
             skipped: 0,
             has_other_loss: false,

@@ -322,7 +322,7 @@ impl Shard {
         if !delivered.is_empty() {
             let ring = &mut self.rings[ring];
             self.queues[ring.queue].groups[take.group]
-                .set_has_consumed(&mut ring.groups[take.group], true);
+                .set_has_stored_deliveries(&mut ring.groups[take.group], true);
         }
         event.pop_steps = left.steps;
         event.response_size = left.size;

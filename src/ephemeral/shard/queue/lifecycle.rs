@@ -258,7 +258,7 @@ impl Shard {
         let queue = &mut self.queues[ring.queue];
         for cursor in ring.groups.iter_mut() {
             let group = &mut queue.groups[cursor.id];
-            group.set_has_consumed(cursor, false);
+            group.set_has_stored_deliveries(cursor, false);
             group.stale += u32::from(cursor.ready);
             if cursor.is_named() {
                 queue.shared.release_hold(now, &group.shared, Hold::Partition);

@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 
 use self::partition_map::PartitionMap;
 use self::ring_index::RingIndex;
-use super::cleanup::unused::Period;
+use super::cleanup::unused::ExpiryPeriod;
 use super::collections::per_group::PerGroup;
 use super::keys::{RingId, RingRef, WaiterId};
 use super::partition::{Group, Ring};
@@ -72,11 +72,17 @@ impl QueueGroup {
         self.scope == GroupScope::All
     }
 
-    /// Sets [`Group::has_consumed`], which the group counts across shards.
+    /// Sets [`Group::has_stored_deliveries`], which the group counts across shards.
     #[inline]
-    pub(crate) fn set_has_consumed(&self, cursor: &mut Group, has_consumed: bool) {
-        if std::mem::replace(&mut cursor.has_consumed, has_consumed) != has_consumed {
-            self.shared.add_consuming_cursors(if has_consumed { 1 } else { -1 });
+    pub(crate) fn set_has_stored_deliveries(
+        &self,
+        cursor: &mut Group,
+        has_stored_deliveries: bool,
+    ) {
+        if std::mem::replace(&mut cursor.has_stored_deliveries, has_stored_deliveries)
+            != has_stored_deliveries
+        {
+            self.shared.add_cursors_with_deliveries(if has_stored_deliveries { 1 } else { -1 });
         }
     }
 
@@ -102,7 +108,7 @@ pub(crate) struct LocalQueue {
     pub(crate) options: EffectiveOptions,
     pub(crate) config_version: u32,
     /// `groupExpiresMs`, as it applies to single cursors.
-    pub(crate) cursor_expiry: Period,
+    pub(crate) cursor_expiry: ExpiryPeriod,
     pub(crate) partitions: PartitionMap,
     pub(crate) groups: PerGroup<QueueGroup>,
     /// The groups that hold all partitions, sorted. Only they have ready lists.
@@ -172,7 +178,7 @@ impl LocalQueue {
             home,
             options,
             config_version,
-            cursor_expiry: Period::default(),
+            cursor_expiry: ExpiryPeriod::default(),
             partitions: PartitionMap::None,
             groups: PerGroup::new(),
             wildcard_groups: SmallVec::new(),

@@ -35,7 +35,7 @@ impl Ring {
     pub(crate) fn needs_review(&mut self, now: MonoTime) -> bool {
         let oldest = self.slots.oldest_stored().unwrap_or(self.slots.tail());
         self.review_at <= now
-            || self.groups.dormant.as_ref().is_none_or(|it| it.slowest_with_consumed <= oldest)
+            || self.groups.dormant.as_ref().is_none_or(|it| it.slowest_with_deliveries <= oldest)
     }
 
     pub(super) fn is_needed_by_dormant(&self, sequence: u64) -> bool {
@@ -63,7 +63,8 @@ impl Ring {
     fn skip_end(&self) -> u64 {
         let slowest_in_use =
             self.groups.iter().filter(|it| !it.is_abandoned).map(|it| it.cursor).min();
-        let furthest = || self.groups.iter().map(|it| it.cursor).fold(self.forwarded.end, u64::max);
+        let furthest =
+            || self.groups.iter().map(|it| it.cursor).fold(self.sent_to_subscribers.end, u64::max);
         slowest_in_use.unwrap_or_else(furthest)
     }
 
@@ -83,7 +84,7 @@ impl Ring {
             *steps = steps.saturating_sub(self.removal_steps());
             let state = self.slots.get(sequence).expect("message is stored").state;
             if let SlotState::Live { consumed_by } = state
-                && (consumed_by > 0 || self.forwarded.contains(&sequence))
+                && (consumed_by > 0 || self.sent_to_subscribers.contains(&sequence))
                 && !in_use.iter().any(|&id| self.groups[id].needs(sequence))
             {
                 // Without `record_drop`, a group in use can still requeue an undelivered copy.

@@ -69,8 +69,12 @@ impl Ring {
         if self.groups.is_empty() {
             return (first..tail).for_each(|sequence| self.retire(sequence, options, changes));
         }
-        let start = if self.forwarded.end == first { self.forwarded.start } else { first };
-        self.forwarded = start..tail;
+        let start = if self.sent_to_subscribers.end == first {
+            self.sent_to_subscribers.start
+        } else {
+            first
+        };
+        self.sent_to_subscribers = start..tail;
         self.note_needed_by(first, self.group_count());
     }
 

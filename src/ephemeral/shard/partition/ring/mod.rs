@@ -68,7 +68,7 @@ pub(crate) struct Ring {
     /// Whether the last review found old messages in an implicit queue, and no cursor in use.
     pub(crate) is_unattended: bool,
     /// The latest run of messages that subscribers have received, and only transient groups keep.
-    forwarded: Range<u64>,
+    sent_to_subscribers: Range<u64>,
     /// From this sequence number on, every message that awaits redelivery is live.
     live_redeliveries_from: u64,
     /// Messages pushed before this time have expired under an earlier queue TTL.
@@ -113,7 +113,7 @@ impl Ring {
             review_at: MonoTime::NEVER,
             abandoned: None,
             is_unattended: false,
-            forwarded: 0..0,
+            sent_to_subscribers: 0..0,
             live_redeliveries_from: 0,
             expired_before: MonoTime::ZERO,
             indexed_expiry: MonoTime::NEVER,

@@ -149,7 +149,7 @@ impl Shard {
         if let Some(ring) = self.queues[key].partitions.only() {
             self.index_by_expiry(ring, MonoTime::NEVER);
             for cursor in self.rings[ring].groups.iter_mut() {
-                self.queues[key].groups[cursor.id].set_has_consumed(cursor, false);
+                self.queues[key].groups[cursor.id].set_has_stored_deliveries(cursor, false);
             }
         }
         for group in self.queues[key].groups.ids() {

@@ -423,3 +423,17 @@ fn group_is_abandoned_in_any_queue_if_all_its_pops_were_transient() {
         }
     }
 }
+
+#[test]
+fn push_visits_no_partition_in_which_a_slow_group_prevents_a_skip() {
+    let mut broker = Broker::new(1, false, IDLE_MS);
+    broker.take(pop("q", None, "gone"));
+    (0..1_000).for_each(|room| broker.push("q", &room.to_string(), small(10)).unwrap());
+    for _ in 0..3 {
+        broker.take(Pop { batch: 1, ..pop("q", None, "slow") });
+        broker.sleep(IDLE_MS / 2);
+    }
+    let start = broker.mesh.now;
+    broker.push("q", "a", small(10)).unwrap_err();
+    assert_eq!(broker.mesh.now, start.after_ms(1), "the push was blocked");
+}

@@ -316,28 +316,31 @@ fn stopping_broker_accepts_peer_links_and_replies() {
     assert_eq!(service.callers.wait_for_exit().code(), Some(0), "{}", service.callers.output());
 }
 
-/// The second broker has buffer budgets of 8 MiB.
-fn with_small_budgets<const COUNT: usize>(behind_link: usize) -> (Cluster<COUNT>, Arc<Link>) {
+/// The second broker has a request budget of 8 MiB, and a response budget of `response_bytes`.
+fn with_small_budgets<const COUNT: usize>(
+    behind_link: usize,
+    response_bytes: usize,
+) -> (Cluster<COUNT>, Arc<Link>) {
     let link = Link::start();
     let cluster = Cluster::start_on(Database::create(), |index, mut builder| {
         if index == 1 {
             builder = builder.set("QUEEN_REQUEST_BUFFER_BYTES", 8 * MIB);
-            builder = builder.set("QUEEN_RESPONSE_BUFFER_BYTES", 8 * MIB);
+            builder = builder.set("QUEEN_RESPONSE_BUFFER_BYTES", response_bytes);
         }
         if index == behind_link { builder.start_behind(&link) } else { builder.start() }
     });
     (cluster.connected(), link)
 }
 
-fn send_large_reply(worker: &mut Session, call: &Frame, flags: u8) {
-    let reply = call.answer(REPLY).with_bytes(vec![0; MIB]).with_flags(flags);
+fn send_large_reply(worker: &mut Session, call: &Frame, bytes: usize, flags: u8) {
+    let reply = call.answer(REPLY).with_bytes(vec![0; bytes]).with_flags(flags);
     worker.send_raw(&raw_frame(0x82, reply.encode()));
 }
 
 #[test]
 fn worker_pauses_while_its_replies_exceed_the_rate_of_a_link() {
     const CALLS: usize = 40;
-    let (cluster, link) = with_small_budgets::<2>(0);
+    let (cluster, link) = with_small_budgets::<2>(0, 8 * MIB);
     let service = Service::at(&cluster, [1, 2, 2]);
     let mut worker = service.worker(CALLS as u32);
     let mut caller = service.caller();
@@ -345,7 +348,7 @@ fn worker_pauses_while_its_replies_exceed_the_rate_of_a_link() {
     let calls = next_calls(&mut worker, CALLS);
     link.set_rates(Some(30 * MIB), None);
     std::thread::scope(|scope| {
-        scope.spawn(|| calls.iter().for_each(|call| send_large_reply(&mut worker, call, 0)));
+        scope.spawn(|| calls.iter().for_each(|call| send_large_reply(&mut worker, call, MIB, 0)));
         ids.iter().for_each(|&id| assert_eq!(caller.outcome(id).name, ""));
     });
     wait_until_released(service.workers);
@@ -354,8 +357,11 @@ fn worker_pauses_while_its_replies_exceed_the_rate_of_a_link() {
 /// The owner cannot pause a worker on another broker.
 #[test]
 fn relayed_parts_are_dropped_only_beyond_twice_the_response_budget() {
-    const CALLS: usize = 40;
-    let (cluster, link) = with_small_budgets::<3>(1);
+    const CALLS: usize = 64;
+    // A lower limit applies once the link is 5 s behind, so the budget must be quick to fill.
+    const BUDGET_BYTES: usize = MIB;
+    const PART_BYTES: usize = BUDGET_BYTES / 8;
+    let (cluster, link) = with_small_budgets::<3>(1, BUDGET_BYTES);
     let service = Service::at(&cluster, [1, 2, 3]);
     let mut worker = service.worker(CALLS as u32);
     let mut caller = service.caller();
@@ -363,14 +369,18 @@ fn relayed_parts_are_dropped_only_beyond_twice_the_response_budget() {
     let calls = next_calls(&mut worker, CALLS);
     link.set_rates(None, Some(MIB / 4));
     for call in &calls {
-        send_large_reply(&mut worker, call, PART);
+        send_large_reply(&mut worker, call, PART_BYTES, PART);
     }
-    service.sync(&mut worker);
-    wait_until_released(service.workers);
+    // A failure overtakes the parts of other calls.
+    eventually("a part is dropped", || {
+        caller.ping();
+        caller.has_data(|frame| frame.kind == FAILURE)
+    });
     link.set_rates(None, None);
-    let (parts, dropped): (Vec<_>, _) =
-        ids.into_iter().map(|id| caller.outcome(id)).partition(|frame| frame.kind == REPLY);
-    assert!((10..CALLS).contains(&parts.len()), "{}", parts.len());
-    let error = dropped[0].expect_failure(502, "reply_dropped");
+    wait_until_released(service.workers);
+    let outcomes = Vec::from_iter(ids.into_iter().map(|id| caller.outcome(id)));
+    let relayed = outcomes.iter().take_while(|frame| frame.kind == REPLY).count();
+    let error = outcomes[relayed].expect_failure(502, "reply_dropped");
+    assert!(relayed * PART_BYTES >= 2 * BUDGET_BYTES, "after {relayed} parts: {error}");
     assert!(error["error"].as_str().unwrap().contains("link between brokers"), "{error}");
 }

@@ -11,6 +11,7 @@
 use std::collections::HashMap;
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -35,6 +36,14 @@ const JS_PRELUDE: &str = concat!(
 
 /// Ends an example that hangs.
 const PYTHON_PRELUDE: &str = "__import__('signal').alarm(300)\n";
+
+/// The Python client imports aiohttp within the timeout of its first HTTP request. That takes half a
+/// second of CPU time, so an example that needs it imports it beforehand.
+fn python_imports(code: &str) -> &'static str {
+    let members = ["commit", "configure", "ephemeral", "http", "kv", "push", "schedule", "work"];
+    let uses_http = members.iter().any(|member| code.contains(&format!("client.{member}")));
+    if uses_http { "__import__('aiohttp')\n" } else { "" }
+}
 
 /// A background job would keep the example's output open. It may exit before it is signalled.
 const STOP_JOBS: &str = "trap 'kill $(jobs -p) 2>/dev/null || true' EXIT";
@@ -95,7 +104,8 @@ fn command(example: &Example<'_>, broker: &Broker, variables: &str) -> Command {
         }
         "python" => {
             command = Command::new(python());
-            command.args(["-uc", &format!("{PYTHON_PRELUDE}{code}")]);
+            let imports = python_imports(&code);
+            command.args(["-uc", &format!("{PYTHON_PRELUDE}{imports}{code}")]);
         }
         "js" => {
             let url = broker.url().replacen("http", "ws", 1);
@@ -206,6 +216,22 @@ fn run_page(path: &Path, examples: &[Example<'_>], broker: &Broker) -> Vec<Strin
     failures
 }
 
+/// Shows whether the requests of a failed example have reached the broker and the database.
+fn print_activity(broker: &Broker, database: &Database) {
+    let query = "SELECT concat_ws(' | ', application_name, state, wait_event, now() - state_change, \
+                 left(query, 100)) FROM pg_stat_activity WHERE datname = current_database()";
+    eprintln!("--- sessions of the database");
+    for row in database.client().query(query, &[]).unwrap() {
+        eprintln!("{:?}", row.get::<_, &str>(0));
+    }
+    eprintln!("--- metrics of the broker");
+    for line in broker.metrics().lines() {
+        if !line.starts_with('#') && !line.ends_with(" 0") && !line.contains("_bucket") {
+            eprintln!("{line}");
+        }
+    }
+}
+
 fn check_pages(runs_per_broker: usize) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let sections = ["guides", "operations", "reference", "internals"];
@@ -229,7 +255,13 @@ fn check_pages(runs_per_broker: usize) {
         });
         count += examples.len();
         for _ in 0..runs_per_broker {
-            failures.extend(run_page(&path, &examples, &broker));
+            match catch_unwind(AssertUnwindSafe(|| run_page(&path, &examples, &broker))) {
+                Ok(differences) => failures.extend(differences),
+                Err(panic) => {
+                    print_activity(&broker, &database);
+                    resume_unwind(panic);
+                }
+            }
         }
     }
     assert!(count > 0, "no examples found");

@@ -130,7 +130,11 @@ pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
         }
         put(out, "}");
     }
-    put(out, if popped.gap { "],\"gap\":true}" } else { "]}" });
+    if popped.gap {
+        put(out, "],\"gap\":true}");
+    } else {
+        put(out, "]}");
+    }
 }
 
 /// Whether two messages have the same JSON, apart from their sequence numbers and payloads.

@@ -88,7 +88,7 @@ impl Cursors {
     }
 
     /// Wakes the dormant cursors. The shard must then publish their losses.
-    #[inline(never)]
+    #[cold]
     pub(crate) fn wake(&mut self) {
         if let Some(dormant) = self.dormant.take() {
             self.all.iter_mut().filter(|it| it.is_dormant).for_each(|it| dormant.wake(it));

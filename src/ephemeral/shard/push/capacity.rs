@@ -238,6 +238,7 @@ impl Shard {
         self.options(queue).policy == Policy::Reject && !self.fits_queue(queue, needed)
     }
 
+    #[inline(always)]
     fn fits(&self, queue: QueueId, needed: Amount) -> bool {
         self.fits_queue(queue, needed) && self.check_budgets(queue, needed.bytes).is_ok()
     }

@@ -618,6 +618,7 @@ impl Ring {
 
     /// Frees a live message. Its leases and redeliveries are cancelled, and groups that had not
     /// received it, or are abandoned, count it as skipped.
+    #[inline(always)]
     fn drop_live(&mut self, sequence: u64, changes: &mut Changes) {
         self.groups.prepare_drop(&mut self.slots, sequence);
         self.groups.for_each_awake(|group| {
@@ -632,7 +633,7 @@ impl Ring {
                 group.has_other_loss |= group.remove_lease(sequence).is_some();
             }
         });
-        self.groups.has_losses = true;
+        self.groups.has_losses |= !self.groups.is_empty();
         changes.released += 1;
         changes.released_bytes += self.slots.free_live(sequence);
     }

@@ -130,9 +130,7 @@ impl QueueRegistry {
     /// Returns the scope that uses more than three quarters of its overhead, or has no room for a
     /// push of `bytes`.
     fn shortage(&self, tenant: &SharedTenant, bytes: u64) -> Option<(Scope, Shortage)> {
-        let is_rejected = bytes > 0
-            && self.can_ever_fit(tenant, bytes)
-            && self.check_bytes(tenant, bytes).is_err();
+        let is_rejected = bytes > 0 && self.check_bytes(tenant, bytes).is_err();
         // In a broker that is three quarters full, other tenants have shrunk this one's fair share.
         let is_broker_short = !self.broker.fits(bytes.max(self.broker.used() / 3));
         if self.overhead.pressure() == Some(Pressure::Severe)
@@ -154,9 +152,13 @@ impl QueueRegistry {
         &self,
         now: MonoTime,
         tenant: &SharedTenant,
-        wanted_bytes: u64,
+        rejected_bytes: u64,
     ) -> Option<Vec<Arc<SharedQueue>>> {
-        let (scope, shortage) = self.shortage(tenant, wanted_bytes)?;
+        let bytes = if self.can_ever_fit(tenant, rejected_bytes) { rejected_bytes } else { 0 };
+        let Some((scope, shortage)) = self.shortage(tenant, bytes) else {
+            // Another shard has made room since the push was rejected.
+            return (bytes > 0).then(Vec::new);
+        };
         let used_bytes = scope.map_or(self.broker.used(), |_| tenant.budget().used());
         let (last, last_at) = &mut *lock(&self.abandoned.batch);
         let is_freeing = |queue: Arc<SharedQueue>| {

@@ -301,8 +301,8 @@ impl Shard {
         deleted > 0
     }
 
-    /// Removes some abandoned state if the tenant or the broker is short of overhead, or has no room
-    /// for `bytes` of payloads. Returns whether memory is about to be freed.
+    /// Removes some abandoned state if the tenant or the broker is short of overhead, or has just
+    /// rejected `bytes` of payloads. Returns whether a rejected push should be tried again.
     #[cold]
     pub(crate) fn free_memory(
         &mut self,

@@ -17,7 +17,7 @@ use super::event::Event;
 use super::keys::{QueueId, RingId};
 use super::partition::Group;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::registry::PopMode;
+use crate::registry::{PopMode, QueueRegistry};
 use crate::shard::QueueEvent;
 use crate::types::{MessageTtl, Push, Pushed, Reply, StoredPush};
 use queen_types::{
@@ -120,11 +120,15 @@ impl Shard {
             match self.push_once(event, request_id, tenant, push, needed) {
                 Ok(Some(outcome)) => return Ok(outcome),
                 Ok(None) => {}
-                Err(RequestError::Unavailable { .. } | RequestError::QuotaExceeded { .. })
-                    if needed.memory_waits < MEMORY_WAITS_MAX
-                        && (self.was_evicting(event, tenant, push.queue.as_str())
-                            || self.free_memory(event, tenant, needed.bytes)) =>
-                {
+                Err(
+                    err @ (RequestError::Unavailable { .. } | RequestError::QuotaExceeded { .. }),
+                ) if needed.memory_waits < MEMORY_WAITS_MAX => {
+                    let bytes = if QueueRegistry::is_bytes_error(&err) { needed.bytes } else { 0 };
+                    if !self.was_evicting(event, tenant, push.queue.as_str())
+                        && !self.free_memory(event, tenant, bytes)
+                    {
+                        return Err(err);
+                    }
                     needed.memory_waits += 1;
                     needed.postpone();
                     return Ok(PushOutcome::Blocked);

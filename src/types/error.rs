@@ -62,7 +62,8 @@ pub enum RequestError {
     /// The push can succeed once messages have been consumed.
     #[error(
         "queue {queue:?} is full ({option} {limit}); retry after messages are consumed, or \
-         configure a larger {option}{}{}",
+         configure a larger {option}{}{}{}",
+        if *.option == "maxSize" { "" } else { " (up to the broker's maximum)" },
         if *.option == "maxSize" || .backlog.is_some() { "" } else { ", policy dropOldest, a TTL or groupExpiresMs" },
         .backlog.as_ref().map(|it| format!(". {} {}", it.cause(), it.remedy())).unwrap_or_default()
     )]

@@ -4,9 +4,8 @@
 use std::fmt;
 
 use serde_json::{Value, json};
-use tungstenite::Message;
 
-use super::Session;
+use super::{Session, raw_frame};
 
 pub const CALL: u8 = 1;
 pub const REPLY: u8 = 2;
@@ -148,7 +147,8 @@ impl Session {
     #[track_caller]
     pub fn send_data(&mut self, frames: impl IntoIterator<Item = Frame>) {
         let bytes = Vec::from_iter(frames.into_iter().map(|frame| frame.encode())).concat();
-        self.socket().send(Message::binary(bytes)).expect("send");
+        // tungstenite would mask the payload under the lock, which holds up `kept_open`.
+        self.send_raw(&raw_frame(0x82, bytes));
     }
 
     #[track_caller]

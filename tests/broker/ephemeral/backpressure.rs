@@ -9,9 +9,10 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
 use crate::support::cores::CorePool;
+use crate::support::link::Link;
 use crate::support::queue::name_with_owners;
 use crate::support::session::calls::Frame;
-use crate::support::{Broker, BrokerBuilder, Client, Session, Setup, eventually};
+use crate::support::{Broker, BrokerBuilder, Client, Database, Session, Setup, eventually};
 
 const PUSH: &str = "/api/v1/ephemeral/push";
 /// The connections whose pipelines fill a channel.
@@ -117,16 +118,40 @@ fn flood(session: &mut Session, topic: &str) -> Vec<u32> {
     (0..3).flat_map(|_| session.call_all(vec![Frame::publish(topic, 1); 1_000])).collect()
 }
 
-#[test]
-fn fast_publisher_waits_for_another_broker() {
-    let builder = two_shards().set("QUEEN_CONNECTION_BUFFER_BYTES", 1 << 20);
-    let cluster = Cluster::<2>::start_with(builder).connected();
-    let (mut session, mut ids) = (cluster.brokers[0].session(), Vec::new());
+/// Runs `action` while a session waits for the broker behind a link. Its publishes must succeed.
+fn with_waiting_publisher(action: impl FnOnce(&Link)) {
+    let link = Link::start();
+    let database = Database::create();
+    let builder = two_shards().on_database(&database).set("QUEEN_CONNECTION_BUFFER_BYTES", 1 << 20);
+    let cluster = Cluster::<2>::start_on(database, |index, _| {
+        let builder = builder.clone();
+        if index == 1 { builder.start_behind(&link) } else { builder.start() }
+    })
+    .connected();
+    let mut session = cluster.brokers[0].session();
     let forwarded = || cluster.brokers[0].sample("queen_ephemeral_forwarded_total");
     let before = forwarded();
-    cluster.brokers[1].while_stopped(|| {
-        ids = flood(&mut session, &name_with_owners(2, 1, 2));
-        eventually("the session has no room for more", || forwarded() >= before + 700.0);
-    });
+    // The owner's pings still arrive, so the link does not stall.
+    link.set_requests_blocked(true);
+    let ids = flood(&mut session, &name_with_owners(2, 1, 2));
+    eventually("the session has no room for more", || forwarded() >= before + 700.0);
+    action(&link);
+    link.set_requests_blocked(false);
+    link.set_responses_blocked(false);
     session.expect_published(ids);
+}
+
+#[test]
+fn fast_publisher_waits_for_another_broker() {
+    with_waiting_publisher(|_| {});
+}
+
+#[test]
+fn waiting_publisher_continues_after_its_link_has_stalled() {
+    with_waiting_publisher(|link| {
+        link.set_responses_blocked(true);
+        link.set_requests_blocked(false);
+        // A link stalls after 500 ms of silence, which is checked every 100 ms.
+        std::thread::sleep(std::time::Duration::from_millis(700));
+    });
 }

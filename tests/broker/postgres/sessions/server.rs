@@ -35,6 +35,11 @@ host all either all scram-sha-256
 /// Used by all roles that authenticate with a password.
 pub(crate) const PASSWORD: &str = "s3cret-pass'word \\ %40";
 
+/// The SCRAM secret (RFC 5803) of [`PASSWORD`] with one iteration. In a debug build on a busy CPU,
+/// the default of 4096 can use up the connect timeout.
+const SCRAM_SECRET: &str = "SCRAM-SHA-256$1:c2FsdA==$\
+    yDo/musqF3R3yKS7SroreALTWaM3KOJbdJp4hshI4ss=:I0x8WNURu80H9iIXUr78iYKj0l2quR3pO2x6hFfI9hk=";
+
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) data_dir: DataDir,
@@ -76,8 +81,7 @@ impl Server {
         let server = Server { data_dir, port, certificates, process };
         let mut client = server.client("postgres");
         for user in ["tls_only", "plain_only", "by_certificate", "either"] {
-            let quoted = PASSWORD.replace('\'', "''");
-            let role = format!("CREATE ROLE {user} LOGIN SUPERUSER PASSWORD '{quoted}'");
+            let role = format!("CREATE ROLE {user} LOGIN SUPERUSER PASSWORD '{SCRAM_SECRET}'");
             client.batch_execute(&role).expect("create role");
         }
         server

@@ -1,5 +1,6 @@
 //! Startup: the catalog loads before the listener opens, unless the database is unavailable.
 
+use std::fs;
 use std::thread;
 use std::time::Instant;
 
@@ -147,10 +148,14 @@ fn startup_waits_for_database() {
     declare(&queue, json!({"maxLength": 7}));
     drop(queue);
     broker.terminate();
-    database.server().stop();
-    let broker = builder.spawn();
+    // Hide the socket, because restarting the server can take longer than the broker waits.
+    let socket_dir = database.socket_dir();
+    let hidden = socket_dir.with_extension("hidden");
+    fs::rename(&socket_dir, &hidden).expect("hide the socket");
+    let broker = builder.set(DATABASE_URL, database.socket_url()).spawn();
+    broker.wait_for_log(r#"the broker is degraded connection="catalog""#);
     assert!(!broker.is_healthy());
-    database.server().restart();
+    fs::rename(&hidden, &socket_dir).expect("restore the socket");
     let list = first_response(&broker, "GET", "/api/v1/ephemeral/queues", None);
     assert_eq!(list["count"], 1, "{list}");
     wait_until_connected(&broker);

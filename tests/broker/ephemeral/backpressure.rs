@@ -152,6 +152,6 @@ fn waiting_publisher_continues_after_its_link_has_stalled() {
         link.set_responses_blocked(true);
         link.set_requests_blocked(false);
         // A link stalls after 500 ms of silence, which is checked every 100 ms.
-        std::thread::sleep(std::time::Duration::from_millis(700));
+        crate::support::poll::sleep(std::time::Duration::from_millis(700));
     });
 }

@@ -149,7 +149,7 @@ impl Session {
         let socket = Arc::downgrade(&self.socket);
         thread::spawn(move || {
             loop {
-                thread::sleep(PONG_INTERVAL);
+                crate::poll::sleep(PONG_INTERVAL);
                 let Some(socket) = socket.upgrade() else { return };
                 // A test that holds the lock is writing, or answers pings itself.
                 let Ok(mut socket) = socket.try_lock() else { continue };

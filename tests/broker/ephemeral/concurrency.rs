@@ -385,12 +385,18 @@ fn drive_shard(number: u16, registry: &Arc<QueueRegistry>, policy: Policy) {
     let name = format!("of-{number}");
     let queue = || QueueName::new(name.as_str()).expect("valid name");
     let mut request = 0;
+    let mut now = MonoTime::ZERO;
     let mut serve = |mut command: Command<'_>| {
         request += 1;
         let client = RequestId { core: number, connection: 0, request, generation: 0 };
         let mut effects = Vec::new();
         let tenant = TenantId::DEFAULT;
-        shard.apply(MonoTime::ZERO, client, tenant, &mut command, &mut effects);
+        shard.apply(now, client, tenant, &mut command, &mut effects);
+        // A push is repeated later if the other shard made room just after its rejection.
+        while effects.is_empty() {
+            now = now.max(shard.next_deadline().expect("a deferred push has a deadline"));
+            shard.run_due(now, &mut effects);
+        }
         match effects.pop() {
             Some(Effect::Reply { reply, .. }) => reply,
             other => panic!("{other:?}"),

@@ -666,7 +666,7 @@ impl<S: HttpService> ConnectionTask<S> {
             let bytes = self.input.lend(&self.core.pool, self.request_len);
             self.handle.charge.set(self.excess_bytes(bytes.capacity()));
             let (result, bytes) = self.handle.stream.read(bytes, usize::MAX).await;
-            self.input.restore(bytes, *result.as_ref().unwrap_or(&0));
+            self.input.restore(bytes, *result.as_ref().unwrap_or(&0), runtime::now);
             result
         }
     }

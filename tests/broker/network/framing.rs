@@ -1,6 +1,6 @@
 //! Request bodies: fragmentation, size limits, chunked encoding and `100 Continue`.
 
-use super::client::{get, post};
+use super::client::{Client, get, post};
 use super::server::{SETTINGS, on_each_driver};
 
 #[test]
@@ -20,20 +20,28 @@ fn request_can_arrive_byte_by_byte() {
 
 #[test]
 fn bodies_of_all_sizes_round_trip() {
+    const SIZES: [usize; 9] = [1, 3_000, 4_096, 9_000, 16_000, 17_000, 65_536, 200_000, 8 << 20];
+    let round_trip = |client: &mut Client, size: usize| {
+        let body: Vec<u8> = (0..size).map(|at| at as u8).collect();
+        let requests = [post("/echo", &body), post("/echo", b"behind")].concat();
+        let mut writer = client.socket.try_clone().unwrap();
+        let writing = std::thread::spawn(move || {
+            std::io::Write::write_all(&mut writer, &requests).unwrap();
+        });
+        assert!(client.response().body == body, "{size}");
+        assert_eq!(client.response().body, b"behind");
+        writing.join().unwrap();
+    };
     on_each_driver(SETTINGS, |server| {
-        let mut client = server.client();
-        for size in [1, 3_000, 4_096, 9_000, 16_000, 17_000, 65_536, 200_000, 8 * 1024 * 1024] {
-            let body: Vec<u8> = (0..size).map(|at| at as u8).collect();
-            let requests = [post("/echo", &body), post("/echo", b"behind")].concat();
-            let mut writer = client.socket.try_clone().unwrap();
-            let writing = std::thread::spawn(move || {
-                std::io::Write::write_all(&mut writer, &requests).unwrap();
-            });
-            assert!(client.response().body == body, "{size}");
-            assert_eq!(client.response().body, b"behind");
-            writing.join().unwrap();
+        for size in SIZES {
+            round_trip(&mut server.client(), size);
         }
         assert_eq!(server.log.get().owned_bodies, 4);
+        // A connection that is in use may have a read buffer that holds a larger body.
+        let mut client = server.client();
+        for size in SIZES {
+            round_trip(&mut client, size);
+        }
     });
 }
 

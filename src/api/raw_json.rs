@@ -16,7 +16,7 @@ use serde_json::value::RawValue;
 
 use super::nesting::is_deeper_than;
 use super::reader;
-use queen_types::limits::NESTING_MAX;
+use super::scan::PAYLOAD_DEPTH_MAX;
 
 /// `serde_json` reads an object whose first key is this as something else, so such input is rejected.
 pub const RESERVED_KEY: &str = "$serde_json::private::RawValue";
@@ -48,8 +48,6 @@ pub struct JsonPayload<'a> {
 impl<'a> JsonPayload<'a> {
     /// Identifies this type to `reader`.
     pub(crate) const NAME: &'static str = "JsonPayload";
-    /// The lowest limit of any route, so that no route has to scan a payload again.
-    pub(crate) const SCANNED_DEPTH_MAX: usize = NESTING_MAX - 1;
 
     /// Parses a payload that is not part of a JSON body.
     pub fn parse(json: &'a [u8]) -> serde_json::Result<Self> {
@@ -99,7 +97,7 @@ impl<'de> Visitor<'de> for RawText {
 
     /// Called by `reader`, with the text that it has scanned.
     fn visit_borrowed_str<E: Error>(self, text: &'de str) -> Result<Self::Value, E> {
-        Ok(JsonPayload { text, depth_max: JsonPayload::SCANNED_DEPTH_MAX })
+        Ok(JsonPayload { text, depth_max: PAYLOAD_DEPTH_MAX })
     }
 
     /// Called by `serde_json`, which then passes the text to `visit_map`.

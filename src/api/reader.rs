@@ -43,7 +43,7 @@ impl<'a> Reader<'a> {
     }
 
     fn take_value(&mut self) -> Result<&'a str> {
-        let rest = scan::value(self.rest.as_bytes(), JsonPayload::SCANNED_DEPTH_MAX);
+        let rest = scan::payload(scan::whitespace(self.rest.as_bytes()), self.rest.len());
         self.take_until(rest).map(str::trim_ascii_start)
     }
 

@@ -3,7 +3,30 @@
 //! Each function skips a prefix of its input, which must be UTF-8, and returns the rest. `None`
 //! means that the prefix is invalid or too deep.
 
+#[cfg(target_arch = "x86_64")]
+mod avx2;
+
 use std::hint::cold_path;
+
+use queen_types::limits::NESTING_MAX;
+
+/// The lowest limit of any route, so that no route has to scan a payload again.
+pub(crate) const PAYLOAD_DEPTH_MAX: usize = NESTING_MAX - 1;
+
+/// Below this length, [`value`] takes fewer instructions than one block of AVX2.
+const TINY_BYTES: usize = 48;
+
+/// Skips a value of at most [`PAYLOAD_DEPTH_MAX`] levels. `likely_bytes` only selects the scanner.
+#[inline]
+pub(crate) fn payload(input: &[u8], likely_bytes: usize) -> Option<&[u8]> {
+    if likely_bytes >= TINY_BYTES {
+        #[cfg(target_arch = "x86_64")]
+        if let Some(rest) = avx2::container(input) {
+            return Some(rest);
+        }
+    }
+    value(input, PAYLOAD_DEPTH_MAX)
+}
 
 /// Skips a value with at most `levels` levels of arrays and objects, which bounds the recursion.
 #[inline(always)]
@@ -12,6 +35,14 @@ pub(crate) fn value(input: &[u8], levels: usize) -> Option<&[u8]> {
         [b'"', rest @ ..] => string(rest),
         [b'{', rest @ ..] => items::<b'}'>(rest, levels.checked_sub(1)?),
         [b'[', rest @ ..] => items::<b']'>(rest, levels.checked_sub(1)?),
+        rest => scalar(rest),
+    }
+}
+
+/// Skips a number, `true`, `false` or `null`.
+#[inline(always)]
+fn scalar(input: &[u8]) -> Option<&[u8]> {
+    match input {
         [b't', rest @ ..] => rest.strip_prefix(b"rue"),
         [b'f', rest @ ..] => rest.strip_prefix(b"alse"),
         [b'n', rest @ ..] => rest.strip_prefix(b"ull"),
@@ -62,12 +93,20 @@ fn string(mut input: &[u8]) -> Option<&[u8]> {
     loop {
         input = match unescaped(input) {
             [b'"', rest @ ..] => return Some(rest),
-            [b'\\', b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't', rest @ ..] => rest,
-            [b'\\', b'u', rest @ ..] if rest.get(..4)?.iter().all(u8::is_ascii_hexdigit) => {
-                &rest[4..]
-            }
-            _ => return None,
+            rest => escape(rest)?,
         };
+    }
+}
+
+/// Skips an escape in a string, from its backslash.
+#[inline(always)]
+fn escape(input: &[u8]) -> Option<&[u8]> {
+    match input {
+        [b'\\', b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't', rest @ ..] => Some(rest),
+        [b'\\', b'u', rest @ ..] if rest.get(..4)?.iter().all(u8::is_ascii_hexdigit) => {
+            rest.get(4..)
+        }
+        _ => None,
     }
 }
 
@@ -94,8 +133,13 @@ pub(crate) fn unescaped(mut input: &[u8]) -> &[u8] {
 
 /// Skips a number after its sign.
 #[inline(always)]
-fn number(mut input: &[u8]) -> Option<&[u8]> {
-    input = input.strip_prefix(b"0").or_else(|| digits(input))?;
+fn number(input: &[u8]) -> Option<&[u8]> {
+    fraction_and_exponent(input.strip_prefix(b"0").or_else(|| digits(input))?)
+}
+
+/// Skips the optional parts at the end of a number.
+#[inline(always)]
+fn fraction_and_exponent(mut input: &[u8]) -> Option<&[u8]> {
     if let [b'.', rest @ ..] = input {
         input = digits(rest)?;
     }

@@ -30,7 +30,7 @@ impl<'a> BodyBytes<'a> {
         if self.is_empty() {
             return Err("a JSON body is required".to_owned());
         }
-        std::str::from_utf8(self.text).map_err(|err| {
+        simdutf8::compat::from_utf8(self.text).map_err(|err| {
             format!("the body is not UTF-8: bad byte at offset {}", err.valid_up_to())
         })
     }

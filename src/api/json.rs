@@ -49,15 +49,17 @@ pub fn parse_body<'a, F: Fields<'a>>(body: BodyBytes<'a>) -> Result<F, String> {
     if let Some(fields) = reader::read(text, Object(PhantomData)) {
         return Ok(fields);
     }
-    parse_text(text).map_err(|error| format!("the body is not valid: {}", describe(&error)))
+    parse_with_serde(text)
 }
 
+/// Parses a body that its fast decoder does not handle. The error is a message for the client.
 #[cold]
-fn parse_text<'a, F: Fields<'a>>(text: &'a str) -> Result<F, serde_json::Error> {
+pub fn parse_with_serde<'a, F: Fields<'a>>(text: &'a str) -> Result<F, String> {
     let mut deserializer = serde_json::Deserializer::from_str(text);
-    let fields = Object(PhantomData).deserialize(&mut deserializer)?;
-    deserializer.end()?;
-    Ok(fields)
+    Object(PhantomData)
+        .deserialize(&mut deserializer)
+        .and_then(|fields| deserializer.end().map(|()| fields))
+        .map_err(|error| format!("the body is not valid: {}", describe(&error)))
 }
 
 /// Formats an error, truncating long messages but keeping the line and column.

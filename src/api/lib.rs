@@ -6,6 +6,7 @@
 //! helpers in `json` and `write_json`, which avoid allocation.
 
 mod body;
+mod cursor;
 mod error;
 mod excerpt;
 pub mod json;
@@ -24,6 +25,7 @@ pub mod unknown;
 pub mod write_json;
 
 pub use body::BodyBytes;
+pub use cursor::Cursor;
 pub use error::{
     ApiError, ErrorBody, ErrorEnvelope, ErrorKind, Failure, FieldError, OperationError, ROLLED_BACK,
 };

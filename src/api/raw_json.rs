@@ -5,18 +5,16 @@
 //! instructions. It also cannot hold that key, which version 0.3.0 stored.
 
 use std::fmt;
-use std::marker::PhantomData;
 
 use bytes::Bytes;
-use memchr::{memchr2, memmem};
 use schemars::JsonSchema;
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 use serde_json::value::RawValue;
 
+use super::Cursor;
 use super::nesting::is_deeper_than;
-use super::reader;
-use super::scan::PAYLOAD_DEPTH_MAX;
+use super::scan::{PAYLOAD_DEPTH_MAX, may_have_reserved_key};
 
 /// `serde_json` reads an object whose first key is this as something else, so such input is rejected.
 pub const RESERVED_KEY: &str = "$serde_json::private::RawValue";
@@ -51,8 +49,16 @@ impl<'a> JsonPayload<'a> {
 
     /// Parses a payload that is not part of a JSON body.
     pub fn parse(json: &'a [u8]) -> serde_json::Result<Self> {
-        let scanned = str::from_utf8(json).ok().and_then(|text| reader::read(text, PhantomData));
+        let scanned = simdutf8::basic::from_utf8(json)
+            .ok()
+            .and_then(|text| Cursor::read_all(text, Self::read));
         scanned.map_or_else(|| serde_json::from_slice(json), Ok)
+    }
+
+    /// Reads the next value, in which [`Cursor::read_all`] has ruled out [`RESERVED_KEY`].
+    #[inline]
+    pub fn read(json: &mut Cursor<'a>) -> Option<Self> {
+        Some(JsonPayload { text: json.raw_value()?, depth_max: PAYLOAD_DEPTH_MAX })
     }
 
     /// Whether arrays and objects are nested more than `max` levels deep.
@@ -76,14 +82,6 @@ impl<'de: 'a, 'a> Deserialize<'de> for JsonPayload<'a> {
         }
         Ok(payload)
     }
-}
-
-/// The key's characters can only be escaped as `\u0020` to `\u007f`.
-fn may_have_reserved_key(json: &[u8]) -> bool {
-    let is_ascii_escape = |at: usize| matches!(json.get(at + 4), Some(b'2'..=b'7'));
-    memchr2(b'$', b'\\', json).is_some()
-        && (memmem::find(json, b"$serde_json").is_some()
-            || memmem::find_iter(json, b"\\u00").any(is_ascii_escape))
 }
 
 struct RawText;

@@ -1,6 +1,6 @@
 //! A deserializer for valid request bodies, which scans each [`JsonPayload`] once.
 //!
-//! `serde_json` takes twice the instructions of [`scan`] to skip an array of records, and does not
+//! `serde_json` takes twice the instructions of [`super::scan`] to skip an array of records, and does not
 //! report its depth. [`Reader`] handles only punctuation, plain strings and payloads, and passes
 //! other values to `serde_json`. Its errors are not final: the caller parses the text again with
 //! `serde_json`, which decides whether to reject it, and with which message.
@@ -8,66 +8,40 @@
 use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::{Error, Result};
 
+use super::Cursor;
 use super::raw_json::JsonPayload;
-use super::scan;
 
 /// Bounds the recursion of visitors. The deepest request, a transaction, has five levels.
 const DEPTH_MAX: usize = 8;
 
 /// Returns `None` if `text` must be parsed by `serde_json`.
 pub(crate) fn read<'a, S: DeserializeSeed<'a>>(text: &'a str, seed: S) -> Option<S::Value> {
-    let mut reader = Reader { rest: text, depth: 0, is_first_item: true };
+    let mut reader = Reader { json: Cursor::new(text), depth: 0, is_first_item: true };
     let value = seed.deserialize(&mut reader).ok()?;
-    scan::whitespace(reader.rest.as_bytes()).is_empty().then_some(value)
+    reader.json.peek().is_none().then_some(value)
 }
 
 struct Reader<'a> {
-    rest: &'a str,
+    json: Cursor<'a>,
     depth: usize,
     is_first_item: bool,
 }
 
 impl<'a> Reader<'a> {
-    /// Consumes and returns the text before `rest`, which is the result of a scan.
     #[inline]
-    fn take_until(&mut self, rest: Option<&[u8]>) -> Result<&'a str> {
-        let rest = rest.ok_or_else(|| Error::custom("invalid or too deep"))?;
-        let (taken, rest) = self.rest.split_at(self.rest.len() - rest.len());
-        self.rest = rest;
-        Ok(taken)
-    }
-
-    #[inline]
-    fn take_token(&mut self, byte: u8) -> Result<&'a str> {
-        self.take_until(scan::token(self.rest.as_bytes(), byte))
+    fn take_token(&mut self, byte: u8) -> Result<()> {
+        self.json.token(byte).ok_or_else(|| Error::custom("unexpected token"))
     }
 
     fn take_value(&mut self) -> Result<&'a str> {
-        let rest = scan::payload(scan::whitespace(self.rest.as_bytes()), self.rest.len());
-        self.take_until(rest).map(str::trim_ascii_start)
-    }
-
-    /// Consumes the next value if it is a string without escapes.
-    #[inline]
-    fn take_plain_string(&mut self) -> Option<&'a str> {
-        let content = scan::token(self.rest.as_bytes(), b'"')?;
-        let end = scan::unescaped(content);
-        let offset = |rest: &[u8]| self.rest.len() - rest.len();
-        let text = &self.rest[offset(content)..offset(end)];
-        self.rest = self.rest[offset(end)..].strip_prefix('"')?;
-        Some(text)
-    }
-
-    #[inline]
-    fn is_at(&self, byte: u8) -> bool {
-        scan::token(self.rest.as_bytes(), byte).is_some()
+        self.json.raw_value().ok_or_else(|| Error::custom("invalid or too deep"))
     }
 
     /// Whether an item follows before `close`. Consumes the comma between items.
     #[inline]
     fn has_item(&mut self, close: u8) -> Result<bool> {
         let is_first = std::mem::take(&mut self.is_first_item);
-        let has_item = !self.is_at(close);
+        let has_item = self.json.peek() != Some(close);
         if has_item && !is_first {
             self.take_token(b',')?;
         }
@@ -84,9 +58,12 @@ impl<'a> Reader<'a> {
         if self.depth == DEPTH_MAX {
             return Err(Error::custom("too deep"));
         }
-        let mut items = Reader { rest: self.rest, depth: self.depth + 1, is_first_item: true };
-        let value = visit(&mut items)?;
-        self.take_until(scan::token(items.rest.as_bytes(), close))?;
+        self.depth += 1;
+        self.is_first_item = true;
+        let value = visit(self)?;
+        self.is_first_item = false;
+        self.depth -= 1;
+        self.take_token(close)?;
         Ok(value)
     }
 }
@@ -95,22 +72,22 @@ impl<'a> Deserializer<'a> for &mut Reader<'a> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value> {
-        match scan::whitespace(self.rest.as_bytes()) {
-            [b'{', ..] => self.between(b'{', b'}', |items| visitor.visit_map(items)),
-            [b'[', ..] => self.between(b'[', b']', |items| visitor.visit_seq(items)),
+        match self.json.peek() {
+            Some(b'{') => self.between(b'{', b'}', |items| visitor.visit_map(items)),
+            Some(b'[') => self.between(b'[', b']', |items| visitor.visit_seq(items)),
             _ => serde_json::Deserializer::from_str(self.take_value()?).deserialize_any(visitor),
         }
     }
 
     fn deserialize_str<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value> {
-        match self.take_plain_string() {
+        match self.json.plain_string() {
             Some(text) => visitor.visit_borrowed_str(text),
             None => serde_json::Deserializer::from_str(self.take_value()?).deserialize_str(visitor),
         }
     }
 
     fn deserialize_option<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value> {
-        if self.is_at(b'n') {
+        if self.json.peek() == Some(b'n') {
             self.take_value()?;
             return visitor.visit_none();
         }
@@ -151,7 +128,7 @@ impl<'a> MapAccess<'a> for Reader<'a> {
         if !self.has_item(b'}')? {
             return Ok(None);
         }
-        let key = self.take_plain_string().ok_or_else(|| Error::custom("not a plain key"))?;
+        let key = self.json.plain_string().ok_or_else(|| Error::custom("not a plain key"))?;
         seed.deserialize(serde::de::value::BorrowedStrDeserializer::new(key)).map(Some)
     }
 

@@ -1,6 +1,6 @@
 //! Checks the syntax and the depth of JSON (RFC 8259) in one pass, without decoding it.
 //!
-//! Each function skips a prefix of its input, which must be UTF-8, and returns the rest. `None`
+//! A scanning function skips a prefix of its input, which must be UTF-8, and returns the rest. `None`
 //! means that the prefix is invalid or too deep.
 
 #[cfg(target_arch = "x86_64")]
@@ -8,6 +8,7 @@ mod avx2;
 
 use std::hint::cold_path;
 
+use memchr::{memchr2, memmem};
 use queen_types::limits::NESTING_MAX;
 
 /// The lowest limit of any route, so that no route has to scan a payload again.
@@ -153,4 +154,13 @@ fn fraction_and_exponent(mut input: &[u8]) -> Option<&[u8]> {
 fn digits(input: &[u8]) -> Option<&[u8]> {
     let count = input.iter().position(|byte| !byte.is_ascii_digit()).unwrap_or(input.len());
     (count > 0).then(|| &input[count..])
+}
+
+/// Whether `json` may contain `RESERVED_KEY`, whose characters can only be escaped as `\u0020` to
+/// `\u007f`.
+pub(crate) fn may_have_reserved_key(json: &[u8]) -> bool {
+    let is_ascii_escape = |at: usize| matches!(json.get(at + 4), Some(b'2'..=b'7'));
+    memchr2(b'$', b'\\', json).is_some()
+        && (memmem::find(json, b"$serde_json").is_some()
+            || memmem::find_iter(json, b"\\u00").any(is_ascii_escape))
 }

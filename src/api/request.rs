@@ -127,7 +127,8 @@ pub fn query_values<'a, const COUNT: usize>(
     keys: [&str; COUNT],
 ) -> Result<[Option<Cow<'a, str>>; COUNT], String> {
     let mut values = [const { None }; COUNT];
-    for pair in form_pairs(query) {
+    let rest = str::from_utf8(query).map_or(query, |it| read_plain_pairs(it, &keys, &mut values));
+    for pair in form_pairs(rest) {
         let (key, value) = pair.map_err(|err| malformed("query", err))?;
         let Some(index) = keys.iter().position(|known| *known == key) else {
             return Err(unknown_name("parameter", &key, &keys));
@@ -137,6 +138,33 @@ pub fn query_values<'a, const COUNT: usize>(
         }
     }
     Ok(values)
+}
+
+/// Stores values up to the first pair with an escape or an unknown or repeated key. Returns the rest.
+#[inline]
+fn read_plain_pairs<'a>(
+    mut query: &'a str,
+    keys: &[&str],
+    values: &mut [Option<Cow<'a, str>>],
+) -> &'a [u8] {
+    // The position of `=` rules out most keys without a comparison.
+    while let Some(index) = keys
+        .iter()
+        .position(|key| query.as_bytes().get(key.len()) == Some(&b'=') && query.starts_with(key))
+        && values[index].is_none()
+    {
+        let rest = &query[keys[index].len() + 1..];
+        let Some(end) = rest.bytes().position(|byte| matches!(byte, b'&' | b'%' | b'+')) else {
+            values[index] = Some(rest.into());
+            return &[];
+        };
+        let Some(next) = rest[end..].strip_prefix('&') else {
+            break;
+        };
+        values[index] = Some(rest[..end].into());
+        query = next;
+    }
+    query.as_bytes()
 }
 
 /// Parses a boolean parameter, which is false if it is absent.
@@ -157,4 +185,19 @@ pub fn query_flag(key: &str, text: Option<&str>) -> Result<bool, String> {
 
 fn malformed(part: &str, err: ParseError) -> String {
     format!("the {part} is malformed: {}", err.text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn plain_pairs_decode_like_any_others(query in "((a|ab|ba|c|%61)=([a=é+&]|%41?){0,2}&){0,3}(c=?a?)?") {
+            let keys = ["ab", "a", "ba", "c"];
+            // An empty pair is not plain, and has no other effect.
+            let general = format!("&{query}");
+            assert_eq!(query_values(query.as_bytes(), keys), query_values(general.as_bytes(), keys));
+        }
+    }
 }

@@ -78,7 +78,8 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
 #[inline(always)]
 fn flag(key: &str, text: Option<&str>) -> Result<bool, RequestError> {
     match text {
-        None | Some("") => Ok(false),
+        None | Some("" | "false") => Ok(false),
+        Some("true") => Ok(true),
         text => query_flag(key, text).map_err(RequestError::bad_request),
     }
 }

@@ -84,15 +84,14 @@ fn flag(key: &str, text: Option<&str>) -> Result<bool, RequestError> {
     }
 }
 
+/// Estimates the length of the response, including its head.
+pub(super) fn response_bytes(popped: &Popped) -> usize {
+    const HEAD_BYTES: usize = 256;
+    let bytes = |it: &Delivered| Delivered::response_bytes(&it.partition, &it.payload);
+    HEAD_BYTES + popped.messages.iter().map(bytes).sum::<usize>()
+}
+
 pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
-    // Growing the buffer in steps would copy a large response several times.
-    out.reserve(
-        popped
-            .messages
-            .iter()
-            .map(|message| Delivered::response_bytes(&message.partition, &message.payload))
-            .sum(),
-    );
     put(out, "{\"queue\":\"");
     put(out, &escape(&popped.queue));
     put(out, "\",\"messages\":[");

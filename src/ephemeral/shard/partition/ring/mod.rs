@@ -435,6 +435,12 @@ impl Ring {
         delivered: &mut Vec<Delivered>,
         changes: &mut Changes,
     ) {
+        if take.batch > 1 && delivered.is_empty() {
+            // The limit on the response's size may allow far fewer than the batch.
+            const RESERVED_MAX: usize = 128;
+            let unread = self.group(take.group).unread as usize;
+            delivered.reserve(take.batch.min(unread).min(RESERVED_MAX));
+        }
         while *steps > 0 && delivered.len() < take.batch {
             let group = self.group(take.group);
             let cursor = group.cursor;

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the fuzz targets concurrently under libFuzzer, on stable Rust, and prints their statistics.
 #
-#   bash tests/fuzz/run.sh [SECONDS [TARGET...]]    default: 600 http api json session peer formats
+#   bash tests/fuzz/run.sh [SECONDS [TARGET...]]    default: 600 http api json offsets session peer formats
 #
 # Corpora, logs and failing inputs are kept in target/fuzz. To replay an input:
 #
@@ -14,7 +14,7 @@ require_programs c++:g++
 
 seconds=${1:-600}
 targets=("${@:2}")
-[ ${#targets[@]} -gt 0 ] || targets=(http api json session peer formats)
+[ ${#targets[@]} -gt 0 ] || targets=(http api json offsets session peer formats)
 work=$target_dir/fuzz
 mkdir -p "$work"
 

@@ -4,9 +4,9 @@ use std::marker::PhantomData;
 
 use queen_api::json::{Fields, Items, NullableText, Object, parse_body};
 use queen_api::raw_json::{JsonPayload, RESERVED_KEY};
-use queen_api::{BodyBytes, strict_json};
+use queen_api::{BodyBytes, Cursor, strict_json};
 use queen_types::limits::NESTING_MAX;
-use serde::de::{DeserializeSeed, MapAccess};
+use serde::de::{Deserialize, DeserializeSeed, MapAccess};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
@@ -29,6 +29,40 @@ pub(crate) fn checks() -> Vec<Check> {
         )
     });
     vec![Check::new(payload, payloads), Check::new(body, bodies)]
+}
+
+pub(crate) fn offset_checks() -> Vec<Check> {
+    let long = "x".repeat(130);
+    let items = [
+        r#"{"id": 10, "name":"[é","tags":["a", {"b" :0}]}, -0.5e+3, 1E400, true, false, null, [ ], {}"#.to_owned(),
+        format!(r#"{{"{long}\u00e9":"\"\\\/\n{long}"}}"#),
+        r#""a":[1],"b":"c"},{"next":01"#.to_owned(),
+        format!("{}0{}", "[".repeat(62), "]".repeat(62)),
+    ];
+    vec![Check::new(items_at_every_offset, items)]
+}
+
+/// Puts `data` after an opening bracket, at each offset of the 64 bytes that the AVX2 scanner reads at
+/// a time. Offsets begin at 64, because that scanner does not get tiny payloads.
+fn items_at_every_offset(data: &[u8]) {
+    let Ok(items) = str::from_utf8(data) else {
+        return;
+    };
+    for (open, close) in [('[', ']'), ('{', '}')] {
+        let text = |spaces| format!("{open}{}{items}{close}", " ".repeat(spaces));
+        // The value may end within `data`.
+        let unpadded = text(0);
+        let mut json = serde_json::Deserializer::from_str(&unpadded);
+        let value = <&RawValue>::deserialize(&mut json).ok().map(RawValue::get);
+        let length = value.filter(|value| depth(value) < NESTING_MAX).map(str::len);
+        for spaces in 63..127 {
+            Cursor::read_all(&text(spaces), |json| {
+                let scanned = JsonPayload::read(json).map(|payload| payload.text.len() - spaces);
+                assert_eq!(scanned, length, "after {open} and {spaces} spaces");
+                scanned
+            });
+        }
+    }
 }
 
 fn payload(data: &[u8]) {

@@ -35,10 +35,13 @@ impl Target {
             "http" => http::checks(),
             "api" => api::checks(),
             "json" => json::checks(),
+            "offsets" => json::offset_checks(),
             "session" => session::checks(),
             "peer" => peer::checks(),
             "formats" => formats::checks(),
-            _ => panic!("unknown target {name}; use http, api, json, session, peer or formats"),
+            _ => panic!(
+                "unknown target {name}; use http, api, json, offsets, session, peer or formats"
+            ),
         })
     }
 
@@ -72,6 +75,11 @@ mod tests {
     #[test]
     fn json() {
         inputs::run("json", 50_000);
+    }
+
+    #[test]
+    fn offsets() {
+        inputs::run("offsets", 2_000);
     }
 
     #[test]

@@ -23,6 +23,15 @@ def data_frame(kind, number, member, payload, name=b"", value=0):
     return HEADER.pack(kind, JSON_FLAG, len(name), number, member, value, 0, len(payload)) + name + payload
 
 
+def http_request(path, body=None, headers=()):
+    """Encodes a POST, or a GET if there is no body."""
+    content = b"" if body is None else encode(body)
+    head = [f"{'POST' if content else 'GET'} {API}/{path} HTTP/1.1", "host: localhost", *headers]
+    if content:
+        head += ["content-type: application/json", f"content-length: {len(content)}"]
+    return "\r\n".join(head).encode() + b"\r\n\r\n" + content
+
+
 class Connection:
     def __init__(self, broker):
         self._broker = broker
@@ -37,10 +46,6 @@ class Connection:
         self._broker.wait_until_idle()
         self._socket.sendall(data)
 
-    def _write_request(self, method, path, headers, body=b""):
-        head = [f"{method} {API}/{path} HTTP/1.1", "host: localhost", *headers]
-        self._write("\r\n".join(head).encode() + b"\r\n\r\n" + body)
-
     def _read_response(self, status):
         status_line = self._input.readline()
         length = 0
@@ -54,12 +59,10 @@ class Connection:
 
 class Http(Connection):
     def send(self, path, body=None):
-        """Sends a POST, or a GET if there is no body."""
-        if body is None:
-            self._write_request("GET", path, [])
-        else:
-            body = encode(body)
-            self._write_request("POST", path, ["content-type: application/json", f"content-length: {len(body)}"], body)
+        self._write(http_request(path, body))
+
+    def pipeline(self, *requests):
+        self._write(b"".join(http_request(path, body) for path, body in requests))
 
     def receive(self, status):
         return json.loads(self._read_response(status))
@@ -78,7 +81,7 @@ class Session(Connection):
     def __init__(self, broker):
         super().__init__(broker)
         headers = ["connection: upgrade", "upgrade: websocket", "sec-websocket-version: 13"]
-        self._write_request("GET", "session", [*headers, "sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA=="])
+        self._write(http_request("session", headers=[*headers, "sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA=="]))
         self._read_response(101)
         self._execute({"op": "connect", "id": 0, "version": 2})
         self._used_credit = 0

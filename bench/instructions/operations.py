@@ -12,6 +12,12 @@ PAYLOAD = {"number": 1234, "text": "x" * 231}
 RECORDS = [{"id": number, "name": "item"} for number in range(1000, 1157)]
 
 
+def order(records):
+    """A payload like those of bench/compare, with 255 bytes for 3 records and 4 KiB for 53."""
+    record = {"name": "Desk lamp", "price": 24.5, "tags": ["office"], "inStock": True}
+    return {"number": 0, "records": [{"id": 1000 + index} | record for index in range(records)]}
+
+
 def http_push(broker, payloads=(PAYLOAD,)):
     """Pushes to a full `dropOldest` queue, and counts per message, including freeing one. Each shard has a client."""
     clients = cycle([Http(broker) for _ in range(broker.shards)])
@@ -49,6 +55,36 @@ def http_pop(broker):
         assert message["payload"] == PAYLOAD
 
     return broker.count(pop)
+
+
+def http_push_pop(broker, payloads):
+    """Pushes a batch and pops it with `autoAck`, and counts per message."""
+    client = Http(broker)
+    body = {"queue": "jobs", "messages": [{"payload": payload} for payload in payloads]}
+
+    def push_and_pop():
+        client.call(201, "push", body)
+        popped = client.call(200, f"pop?queue=jobs&batch={len(payloads)}&autoAck=true")
+        assert [message["payload"] for message in popped["messages"]] == payloads
+
+    return broker.count(push_and_pop, 1000 if len(payloads) == 1 else 200) / len(payloads)
+
+
+def request_by_push_and_pop(broker):
+    """A round trip in which each side pipelines its push with its next long poll, as in bench/compare."""
+    clients = {"jobs": Http(broker), "inbox": Http(broker)}
+    pop = "pop?queue={}&batch=1&autoAck=true&wait=true&timeout=120000".format
+    payload = order(3)
+    clients["jobs"].send(pop("jobs"))
+
+    def round_trip():
+        for own, other in [("inbox", "jobs"), ("jobs", "inbox")]:
+            clients[own].pipeline(("push", {"queue": other, "messages": [{"payload": payload}]}), (pop(own), None))
+            clients[own].receive(201)
+            [message] = clients[other].receive(200)["messages"]
+            assert message["payload"] == payload
+
+    return broker.count(round_trip, times=1000)
 
 
 def http_request(broker):
@@ -122,6 +158,10 @@ OPERATIONS = {
     "http_push_4k": lambda broker: http_push(broker, [RECORDS]),
     "http_push_batched": lambda broker: http_push(broker, RECORDS[:100]),
     "http_pop": http_pop,
+    "orders_push_batched": lambda broker: http_push(broker, [order(3)] * 100),
+    "orders_push_pop_batched": lambda broker: http_push_pop(broker, [order(3)] * 100),
+    "orders_push_pop_4k": lambda broker: http_push_pop(broker, [order(53)]),
+    "orders_request_reply": request_by_push_and_pop,
     "http_request": http_request,
     "call": lambda broker: session_calls(broker, PAYLOAD, batch=1),
     "call_batched": lambda broker: session_calls(broker, PAYLOAD, batch=32),

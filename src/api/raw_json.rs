@@ -133,6 +133,20 @@ mod tests {
     }
 
     #[test]
+    fn no_escape_hides_the_reserved_key() {
+        for (at, byte) in RESERVED_KEY.bytes().enumerate() {
+            for hex in [format!("{byte:04x}"), format!("{byte:04X}")] {
+                let json = format!(
+                    r#"{{"{}\u{hex}{}":"1"}}"#,
+                    &RESERVED_KEY[..at],
+                    &RESERVED_KEY[at + 1..]
+                );
+                assert!(JsonPayload::parse(json.as_bytes()).is_err(), "{json}");
+            }
+        }
+    }
+
+    #[test]
     fn writes_valid_json_verbatim() {
         let reserved = format!(r#"{{"{RESERVED_KEY}": 1.0}}"#);
         let written = serde_json::to_string(&[RawJson(&*reserved), RawJson("{")]).unwrap();

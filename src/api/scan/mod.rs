@@ -156,11 +156,14 @@ fn digits(input: &[u8]) -> Option<&[u8]> {
     (count > 0).then(|| &input[count..])
 }
 
-/// Whether `json` may contain `RESERVED_KEY`, whose characters can only be escaped as `\u0020` to
-/// `\u007f`.
+/// Whether `json` may contain `RESERVED_KEY`, with or without escapes.
 pub(crate) fn may_have_reserved_key(json: &[u8]) -> bool {
-    let is_ascii_escape = |at: usize| matches!(json.get(at + 4), Some(b'2'..=b'7'));
+    // The key consists of `$`, `:` and characters from `R` on. The escapes of `<`, `>` and `&`,
+    // which some encoders always write, must not match.
+    let may_be_in_key = |at: usize| {
+        matches!(json.get(at + 4..at + 6), Some(b"24" | b"3a" | b"3A" | [b'5'..=b'7', _]))
+    };
     memchr2(b'$', b'\\', json).is_some()
         && (memmem::find(json, b"$serde_json").is_some()
-            || memmem::find_iter(json, b"\\u00").any(is_ascii_escape))
+            || memmem::find_iter(json, b"\\u00").any(may_be_in_key))
 }

@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn cpu_defaults_follow_the_quota() {
         for (cpus, flags, (shards, pin, limit_us)) in [
-            (16, &[][..], (12, Some(4), 2_000)),
+            (16, &[][..], (12, Some(4), 200)),
             (4, &[], (3, None, 0)),
             (0, &[], (1, None, 0)),
             (2, &["--pin=5"], (1, Some(5), 0)),

@@ -12,9 +12,9 @@ use super::{
 };
 use queen_tls::CertificateFiles;
 
-/// Default of `QUEEN_SPIN_US` when shards are pinned. It covers 1,000 requests/s from a client
-/// whose timer has a resolution of 1 ms.
-const SPIN_PINNED: Spin = Spin::Adaptive { limit_us: 2_000 };
+/// Default of `QUEEN_SPIN_US` when shards are pinned. It covers the gaps between the consecutive
+/// calls of a nearby client. A limit above 1 ms would take a whole CPU for 1,000 calls/s.
+const SPIN_PINNED: Spin = Spin::Adaptive { limit_us: 200 };
 
 /// Why [`Config::load`] returned no configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]

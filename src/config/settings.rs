@@ -172,7 +172,7 @@ pub(super) struct CpuArgs {
     #[arg(long, env = "QUEEN_PIN", default_value = "auto", value_parser = pin)]
     pub pin: Pin,
     /// The longest time that a shard busy-polls after an event before it sleeps. The actual time
-    /// adapts to the traffic. Defaults to 2000 for pinned shards without a cgroup CPU quota,
+    /// adapts to the traffic. Defaults to 200 for pinned shards without a cgroup CPU quota,
     /// otherwise 0. With `always`, shards never sleep, and each uses a whole CPU.
     #[arg(long, env = "QUEEN_SPIN_US", value_parser = spin)]
     pub spin_us: Option<Spin>,

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the checks that only a release needs: the packages, Schemathesis, hostile clients, browsers, load
-# balancers, every comparison with NATS and Redis at a tiny size, network faults, upgrades, and glommio.
+# balancers, every workload of bench/compare at a tiny size, network faults, upgrades, and glommio.
 #
 #   bash tests/release.sh [OLD_BROKER OLD_SOURCES]
 #
@@ -60,7 +60,7 @@ step "Rust SDK through HAProxy" "${cluster[@]}" -- env QUEEN_LIVE_URL="http://12
 required_step "release build" cargo build --release --locked --bin queen
 step "every setup, on the release broker" test_every_setup
 step "hostile clients" tests/clients/.venv/bin/python -B tests/hostile/check.py "$target_dir/release/queen" --seconds 5
-step "comparison with NATS and Redis" bash bench/compare/run.sh --tiny --broker "$debug_broker" \
+step "comparisons and scaling" bash bench/compare/run.sh --tiny --broker "$debug_broker" \
   --data-dir "$(fast_temp_dir)" --out "$target_dir/bench-smoke"
 if as_root unshare --net --pid --fork --mount-proc true; then
   step "faults of one broker" bash bench/faults/run.sh --broker "$target_dir/release/queen" --jobs 3

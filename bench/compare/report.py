@@ -11,7 +11,9 @@ from html import escape
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PARTS = "load isolation clients payloads tls polling relay grpc topics queues cycles http durable jobs memory".split()
+PARTS = (
+    "load isolation clients payloads tls polling relay grpc topics queues cycles http scaling durable jobs memory"
+).split()
 WIDTH = 720
 QUEEN, NATS, REDIS, TEXT, MUTED = "#6f42c1", "#2a9d8f", "#e07b39", "#24292f", "#656d76"
 # The metrics that the tables show, with their names.
@@ -26,6 +28,7 @@ MEASURES = {
     "calls that succeed, %": "Calls that succeed",
     "server CPU per round trip, us": "Server CPU per call",
     "server CPU per delivery, us": "Server CPU per delivery",
+    "server CPU per push, us": "Server CPU per push",
 }
 BYTES_PER_UNIT = {"bytes": 1, "RSS, KiB": 2**10, "RSS, MiB": 2**20}
 # The README's name for a row, and patterns for its workload, metric and peer. Of several peers, it shows the best.
@@ -299,6 +302,8 @@ def benchmark_sections(parts, rows, versions):
         elif part == "http":
             caption = f"{describe_rounds(results)} The other server is {results['nginx']}."
             sections[part] = [caption, reference_table(results["rows"])]
+        elif part == "scaling":
+            sections[part] = [describe_rounds(results), reference_table(results["rows"])]
         elif timed := [row for row in results["rows"] if row["metric"] in MEASURES]:
             sections[part] = [describe_rounds(results), comparison_table(timed, versions)]
         if part == "clients":

@@ -8,7 +8,7 @@ import socket
 import sys
 import tempfile
 import time
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from http.client import HTTPConnection
 from pathlib import Path
@@ -48,6 +48,8 @@ def one_cpu_per_core():
 
 # The first is for the server, and the last for the clients.
 CPUS = one_cpu_per_core()[:2]
+# Each has a shard and a load generator. A broker has at most 62 shards.
+SCALING_CPUS = one_cpu_per_core()[:62]
 
 
 class RunError(Exception):
@@ -214,9 +216,19 @@ class Server:
             previous = resident
         raise RunError("the server's resident set did not become stable")
 
-    def frames_between_cores(self):
+    def core_totals(self, *counters):
+        """Returns the sum of each counter over the shards."""
         _, metrics = self.get("/api/v1/system/metrics")
-        return sum(map(float, re.findall(r"^queen_core_hops_total\S* (\S+)", metrics, re.M)))
+        return [sum(map(float, re.findall(rf"^queen_core_{name}_total\S* (\S+)", metrics, re.M))) for name in counters]
+
+    def frames_between_cores(self):
+        return self.core_totals("hops")[0]
+
+    def declare_drop_oldest(self, queue, length):
+        configuration = {"queue": queue, "options": {"maxLength": length, "policy": "dropOldest"}}
+        status, body = self.request("POST", "/api/v1/ephemeral/configure", json.dumps(configuration))
+        if status >= 300:
+            raise RunError(f"the queue could not be configured: {body}")
 
 
 def free_port():
@@ -251,12 +263,33 @@ class Queen:
     settings: dict = field(default_factory=dict)
     scheme: str = "http"
 
-    def start(self, shards=1):
+    def start(self, shards=1, cpus=CPUS):
         port = free_port()
         env = {"PORT": str(port), "QUEEN_BIND_ADDR": HOST, "QUEEN_DURABLE": "off"}
         # Only the shard is pinned. The other threads are idle.
         env |= {"QUEEN_SHARDS": str(shards), "QUEEN_PIN": str(CPUS[0]) if shards == 1 else "off"}
-        return listening(self.scheme, port, CPUS, [self.program], env | self.settings)
+        return listening(self.scheme, port, cpus, [self.program], env | self.settings)
+
+
+@dataclass
+class Brokers:
+    """Unconnected brokers. They do not busy poll, because they share their CPUs with the load."""
+
+    program: str
+    clients: dict
+    # For each broker, the CPUs of its shards.
+    cpu_lists: list
+
+    @contextmanager
+    def start(self):
+        """Yields a `Server` for each broker."""
+
+        def start_broker(cpus):
+            settings = {"QUEEN_PIN": ",".join(map(str, cpus)), "QUEEN_SPIN_US": "0"}
+            return Queen(self.program, self.clients, settings).start(len(cpus), cpus)
+
+        with ExitStack() as stack:
+            yield [stack.enter_context(start_broker(cpus)) for cpus in self.cpu_lists]
 
 
 @dataclass
@@ -422,6 +455,8 @@ def queen_systems(broker, clients, data_dir):
         "queen-tls": Queen(broker, clients, tls, "https"),
         "queen-no-linger": Queen(broker, clients, {"QUEEN_EPHEMERAL_LINGER_S": "0"}),
         "queen-large": Queen(broker, clients, {f"QUEEN_EPHEMERAL_{limit}": str(1 << 31) for limit in limits}),
+        "queen-sharded": Brokers(broker, clients, [SCALING_CPUS]),
+        "separate-brokers": Brokers(broker, clients, [[cpu] for cpu in SCALING_CPUS]),
         "queen-durable": DurableQueen(broker, clients, data_dir),
         "queen-jobs": with_worker("library"),
         "sdk-defaults": with_worker("sdk-defaults"),

@@ -2,8 +2,8 @@
 
 Each client in Rust, Python or JavaScript takes one JSON object with `role`, `url`, `count`, `warmup_s`, `duration_s`
 and any further parameters of the role, and runs until it is killed. A role that only waits for
-messages prints "ready". One that measures latency prints "start" after the warm-up, and then a JSON
-array of latencies in ns. One that transfers batches prints messages per second, and one
+messages, or only sends load, prints "ready". One that measures latency prints "start" after the warm-up,
+and then a JSON array of latencies in ns. One that transfers batches prints messages per second, and one
 that counts successes prints their percentage.
 """
 
@@ -18,7 +18,8 @@ from dataclasses import dataclass
 from subprocess import PIPE
 from typing import Callable
 
-from systems import ALL_CPUS, CLIENTS, CPUS, NATS_LIBRARIES, TLS, RunError, process
+import scaling
+from systems import ALL_CPUS, CLIENTS, CPUS, NATS_LIBRARIES, SCALING_CPUS, TLS, RunError, process
 
 PERCENTILES = (50, 90, 99)
 RATE = "round trips/s"
@@ -30,6 +31,7 @@ DELIVERIES = "deliveries/s"
 DELIVERY_CPU = "server CPU per delivery, us"
 MESSAGES = "messages/s"
 REQUESTS = "requests/s"
+PUSH_CPU = "server CPU per push, us"
 FRAMES = "frames between cores per round trip"
 CAPACITY = "capacity used, %"
 SUCCESSES = "calls that succeed, %"
@@ -254,12 +256,9 @@ def batches(role, connections, batch, records=None):
 
 
 def wrk_pushes(run):
-    queue = {"queue": "jobs", "options": {"maxLength": 1000, "policy": "dropOldest"}}
     command = ["wrk", "--threads", 1, "--connections", 64, "--duration", math.ceil(run.duration_s)]
     with run.system.start() as server:
-        status, body = server.request("POST", "/api/v1/ephemeral/configure", json.dumps(queue))
-        if status >= 300:
-            raise RunError(f"the queue could not be configured: {body}")
+        server.declare_drop_oldest("jobs", 1000)
         with process(CPUS[-1:], [*command, "--script", CLIENTS / "push.lua", server.url()], stdout=PIPE) as wrk:
             output = wrk.stdout.read()
     if not (rate := re.search(r"^errors: 0, rate: (\S+)", output, re.M)):
@@ -324,6 +323,18 @@ def stored(name, measure, peers):
 def polling(name, measure):
     metrics = [P50, P99, CPU]
     return [calls(name, measure, metrics), calls(f"{name}, no busy polling", measure, metrics, queen="queen-no-spin")]
+
+
+def sharded(name, placement):
+    """Compares the shards of one broker with as many brokers that have one shard each."""
+    metrics = [REQUESTS, PUSH_CPU]
+
+    def measure(run):
+        return dict(zip(metrics, scaling.measure(run, placement)))
+
+    name = f"{len(SCALING_CPUS)} shards, {name}"
+    peers = {"Separate brokers": "separate-brokers"}
+    return Workload(name, measure, metrics, peers, queen="queen-sharded", shares_cpus=True)
 
 
 def durable(name, measure):
@@ -449,6 +460,11 @@ WORKLOADS = {
     ],
     "http": [
         Workload("pushes by wrk, 64 connections", wrk_pushes, [REQUESTS], {"nginx": "nginx"}, language="Lua"),
+    ],
+    "scaling": [
+        sharded("own shard", scaling.own_shard),
+        sharded("hashed", scaling.any_shard),
+        sharded("always crossing", scaling.other_shard),
     ],
     "durable": [
         durable("push, 1 client", batches("append", 1, 1)),

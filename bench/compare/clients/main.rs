@@ -8,6 +8,7 @@ mod queue_client;
 mod queues;
 mod relay;
 mod request_reply;
+mod scaling;
 mod schedule;
 
 use std::future::pending;
@@ -45,6 +46,9 @@ struct Job {
     connections: Option<u32>,
     #[serde(default)]
     settings: Settings,
+    /// For `push-on-each-cpu`.
+    #[serde(default)]
+    generators: Vec<scaling::Generator>,
 }
 
 /// About 256 bytes of JSON by default. gRPC encodes it with Protocol Buffers instead.
@@ -166,6 +170,7 @@ async fn main() -> Result<()> {
         "push-pop-ack" => cycles::measure(&job, window, Cycle::PushPopAck).await,
         "pop-and-push" => queues::respond(url, count).await,
         "push-and-pop" => queues::request(url, count, window).await,
+        "push-on-each-cpu" => scaling::push(&job.generators).await,
         "deliver" => queues::deliver(url, count, window).await,
         "park" => queues::park(url, count).await,
         "use-queues" => queues::use_queues(url, count).await,

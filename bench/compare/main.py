@@ -105,6 +105,8 @@ def fsync_us(directory):
 def describe_part(options, part, systems):
     """Returns the conditions that the part's caption states."""
     conditions = {"rounds": options.rounds, "duration_s": options.duration_s, "payload": "records"}
+    if part in ("queues", "cycles", "durable"):
+        conditions["payload"] = "varied records"
     if part == "http":
         # wrk runs for whole seconds.
         conditions |= {"nginx": systems["nginx"].version(), "duration_s": math.ceil(options.duration_s)}

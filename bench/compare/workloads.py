@@ -146,6 +146,12 @@ def request_reply(role, count, handler="echo", workers=1, **parameters):
     return measure
 
 
+def request_route(run):
+    """NATS has the same clients as in the comparison with pushes and pops."""
+    role, handler = ("call-route", "serve-route") if run.system.scheme == "http" else ("push-and-pop", "pop-and-push")
+    return request_reply(role, 16, handler, workers=4)(run)
+
+
 def overload(factor, settings):
     """Offers a multiple of the capacity of 4 workers that take 20 ms, with a timeout of 1 s."""
     workers, capacity_per_s = 4, 200
@@ -246,9 +252,9 @@ def delivery(run):
         return percentiles(run.load("deliver", server.url(), 64, server.cpu_ns)[0])
 
 
-def batches(role, connections, batch, records=None):
+def batches(role, connections, batch, **options):
     def measure(run):
-        parameters = {"batch": batch, "records": records, "messages": run.scaled(BULK_MESSAGES)}
+        parameters = {"batch": batch, "messages": run.scaled(BULK_MESSAGES)} | options
         with run.system.start() as server, run.client(role, server.url(), connections, **parameters) as client:
             return {MESSAGES: float(run.read_line(client))}
 
@@ -403,6 +409,7 @@ WORKLOADS = {
         tls("64 callers", 64, [RATE, CPU]),
     ],
     "polling": [
+        calls("1 caller, busy polling", request_reply("closed-loop", 1), [P50, P99, CPU]),
         calls("1 caller, no busy polling", request_reply("closed-loop", 1), [P50, P99, CPU], queen="queen-no-spin"),
         *polling("1,000 calls/s", request_reply("open-loop", 1000)),
         calls("20,000 calls/s", request_reply("open-loop", 20_000), [P50, P99, CPU]),
@@ -431,7 +438,14 @@ WORKLOADS = {
             [RATE],
             {"NATS": "nats", "Redis BLPOP": "redis"},
         ),
+        Workload("request/reply by the request route, 16 callers, 4 workers", request_route, [RATE], {"NATS": "nats"}),
         Workload("delivery to a parked consumer", delivery, [P50, P99], BOTH_PEERS),
+        stored("push, 64 connections, all stored", batches("fill", 64, 1), {"Redis RPUSH": "redis"}),
+        stored(
+            "push, 16 pipelined, 64 connections, all stored",
+            batches("fill", 64, 1, pipeline=16),
+            {"Redis RPUSH": "redis"},
+        ),
         stored(
             "push, batches of 100, 8 connections, all stored",
             batches("fill", 8, 100),
@@ -453,8 +467,12 @@ WORKLOADS = {
         Workload(
             "push, pop and ack, batches of 100, 8 connections", batches("push-pop-ack", 8, 100), [MESSAGES], STREAMS
         ),
+        Workload("push and pop, 64 connections", batches("push-pop", 64, 1), [MESSAGES], LISTS),
         Workload(
-            "push and pop, 4 KiB, 64 connections", batches("push-pop", 64, 1, RECORDS_IN_4_KIB), [MESSAGES], LISTS
+            "push and pop, 4 KiB, 64 connections",
+            batches("push-pop", 64, 1, records=RECORDS_IN_4_KIB),
+            [MESSAGES],
+            LISTS,
         ),
         Workload("push and pop, batches of 100, 8 connections", batches("push-pop", 8, 100), [MESSAGES], LISTS),
     ],

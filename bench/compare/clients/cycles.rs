@@ -6,10 +6,11 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_postgres::{NoTls, Statement};
 
+use crate::batches::{Batch, Batches};
 use crate::queue_client::{Pop, QueueClient};
 use crate::queues::QUEUE;
 use crate::schedule::{Window, now};
-use crate::{Job, Payload, Result, finish, spawn_or_exit};
+use crate::{Job, Result, finish, spawn_or_exit};
 
 /// The work that a client repeats.
 #[derive(Clone, Copy, PartialEq)]
@@ -43,11 +44,12 @@ impl Pgmq {
         Ok(Pgmq { client, send, send_batch, read, delete })
     }
 
-    async fn run(&self, cycle: Cycle, payload: &str, batch: usize) -> Result<()> {
+    async fn run(&self, cycle: Cycle, payloads: &[String]) -> Result<()> {
+        let batch = payloads.len();
         let mut count = if batch == 1 {
-            self.client.execute(&self.send, &[&QUEUE, &payload]).await?
+            self.client.execute(&self.send, &[&QUEUE, &payloads[0]]).await?
         } else {
-            self.client.execute(&self.send_batch, &[&QUEUE, &vec![payload; batch]]).await?
+            self.client.execute(&self.send_batch, &[&QUEUE, &payloads]).await?
         };
         if cycle == Cycle::PushPopAck {
             let rows = self.client.query(&self.read, &[&QUEUE, &(batch as i32)]).await?;
@@ -89,17 +91,17 @@ impl Client {
         Ok(())
     }
 
-    async fn run(&mut self, cycle: Cycle, payload: &str, batch: usize) -> Result<()> {
+    async fn run(&mut self, cycle: Cycle, batch: &Batch) -> Result<()> {
         let client = match self {
-            Client::Pgmq(pgmq) => return pgmq.run(cycle, payload, batch).await,
+            Client::Pgmq(pgmq) => return pgmq.run(cycle, &batch.payloads).await,
             Client::Broker(client) => client,
         };
-        client.push(QUEUE, payload, batch)?;
+        client.push_batch(QUEUE, batch)?;
         client.confirm().await?;
         let pop = match cycle {
             Cycle::Push => return Ok(()),
-            Cycle::PushPop => Pop::AutoAck(batch),
-            Cycle::PushPopAck => Pop::Leased(batch),
+            Cycle::PushPop => Pop::AutoAck(batch.payloads.len()),
+            Cycle::PushPopAck => Pop::Leased(batch.payloads.len()),
         };
         client.pop(QUEUE, pop).await?;
         client.confirm().await
@@ -110,18 +112,16 @@ impl Client {
 async fn repeat(
     clients: &mut Vec<Client>,
     cycle: Cycle,
-    job: &Job,
+    batches: &'static Batches,
     duration: Duration,
 ) -> Result<f64> {
-    let batch = job.batch;
-    let records = job.records.unwrap_or(Payload::RECORDS);
     let start = now();
     let run = |mut client: Client| async move {
-        let payload = serde_json::to_string(&Payload::with_records(0, records))?;
         let mut messages = 0;
         while messages == 0 || now() < start + duration {
-            client.run(cycle, &payload, batch).await?;
-            messages += batch;
+            let batch = batches.next();
+            client.run(cycle, batch).await?;
+            messages += batch.payloads.len();
         }
         Result::Ok((client, messages))
     };
@@ -141,6 +141,7 @@ pub(crate) async fn measure(job: &Job, window: Window, cycle: Cycle) -> Result<(
         clients.push(Client::open(&job.url).await?);
     }
     clients[0].create_queue(cycle, job.batch).await?;
-    repeat(&mut clients, cycle, job, window.warmup).await?;
-    finish(&repeat(&mut clients, cycle, job, window.duration).await?.to_string()).await
+    let batches = Batches::generate(job);
+    repeat(&mut clients, cycle, batches, window.warmup).await?;
+    finish(&repeat(&mut clients, cycle, batches, window.duration).await?.to_string()).await
 }

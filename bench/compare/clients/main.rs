@@ -1,5 +1,6 @@
 //! The Rust clients of the benchmarks. ../workloads.py describes the argument and the output.
 
+mod batches;
 mod cycles;
 mod fan_out;
 mod grpc;
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use cycles::Cycle;
 use fan_out::Deliveries;
 use queue_client::Pop;
+use queues::Route;
 use relay::Wait;
 use request_reply::{Handler, Settings};
 use schedule::Window;
@@ -38,9 +40,11 @@ struct Job {
     /// Messages per pass, for the roles that fill a queue.
     #[serde(default)]
     messages: usize,
+    /// Pushes per write, for the roles that fill a queue. The default is one.
+    pipeline: Option<usize>,
     /// If set, calls have this many bytes instead of JSON.
     payload_bytes: Option<usize>,
-    /// Records per payload, for the roles that repeat a [`Cycle`].
+    /// Records per payload, for the roles that push batches.
     records: Option<u32>,
     /// For `many-topics` and `closed-loop`. The default is one.
     connections: Option<u32>,
@@ -80,10 +84,6 @@ impl Payload {
     const RECORDS: u32 = 3;
 
     fn new(number: u64) -> Payload {
-        Payload::with_records(number, Payload::RECORDS)
-    }
-
-    fn with_records(number: u64, count: u32) -> Payload {
         let record = |index| Record {
             id: 1000 + index,
             name: "Desk lamp".to_owned(),
@@ -91,7 +91,7 @@ impl Payload {
             tags: vec!["office".to_owned()],
             in_stock: true,
         };
-        Payload { number, records: (0..count).map(record).collect() }
+        Payload { number, records: (0..Payload::RECORDS).map(record).collect() }
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -169,7 +169,9 @@ async fn main() -> Result<()> {
         "push-pop" => cycles::measure(&job, window, Cycle::PushPop).await,
         "push-pop-ack" => cycles::measure(&job, window, Cycle::PushPopAck).await,
         "pop-and-push" => queues::respond(url, count).await,
-        "push-and-pop" => queues::request(url, count, window).await,
+        "push-and-pop" => queues::request(url, count, window, Route::PushAndPop).await,
+        "serve-route" => queues::serve(url, count).await,
+        "call-route" => queues::request(url, count, window, Route::Request).await,
         "push-on-each-cpu" => scaling::push(&job.generators).await,
         "deliver" => queues::deliver(url, count, window).await,
         "park" => queues::park(url, count).await,

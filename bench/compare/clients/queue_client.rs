@@ -1,5 +1,5 @@
-//! A minimal queue client for queen's HTTP API, NATS and Redis. It pipelines its commands, and does
-//! not decode payloads.
+//! A minimal queue client for queen's HTTP API, NATS and Redis. It can pipeline its commands, and
+//! does not decode payloads.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,6 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use crate::Result;
+use crate::batches::Batch;
 
 const GROUP: &str = "workers";
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
@@ -79,6 +80,12 @@ fn message_ids(body: &[u8]) -> Result<Vec<&str>> {
         Ok(str::from_utf8(&rest[..length])?)
     };
     memmem::find_iter(body, PREFIX).map(read_id).collect()
+}
+
+/// The additions of a push to the fields of [`QueueClient`].
+pub(crate) struct EncodedPush {
+    output: Vec<u8>,
+    unconfirmed: Vec<(&'static str, usize)>,
 }
 
 pub(crate) struct QueueClient {
@@ -198,11 +205,11 @@ impl QueueClient {
     /// Passes one message through a new queue, which is then empty.
     pub(crate) async fn pass_through(&mut self, queue: &str, payload: &str) -> Result<()> {
         if self.store == Store::Ephemeral {
-            self.push(queue, payload, 1)?;
+            self.push(queue, &[payload])?;
             return self.pop(queue, Pop::AutoAck(1)).await.map(drop);
         }
         self.create_queue(queue).await?;
-        self.push(queue, payload, 1)?;
+        self.push(queue, &[payload])?;
         self.confirm().await?;
         self.create_group(queue, Pop::Leased(1)).await?;
         self.pop(queue, Pop::Leased(1)).await?;
@@ -214,48 +221,77 @@ impl QueueClient {
         self.confirm_last().await
     }
 
-    /// Buffers a push of `count` copies of a JSON payload, until the next `send`, `confirm` or `pop`.
-    pub(crate) fn push(&mut self, queue: &str, payload: &str, count: usize) -> Result<()> {
+    /// Like `push`, but encodes a batch only once if possible.
+    pub(crate) fn push_batch(&mut self, queue: &str, batch: &Batch) -> Result<()> {
+        if let Some(encoded) = batch.encoded.get() {
+            self.output.extend_from_slice(&encoded.output);
+            self.unconfirmed.extend_from_slice(&encoded.unconfirmed);
+            return Ok(());
+        }
+        let (bytes, commands) = (self.output.len(), self.unconfirmed.len());
+        self.push(queue, &Vec::from_iter(batch.payloads.iter().map(String::as_str)))?;
+        // These pushes contain unique ids, or the connection's inbox.
+        if !matches!(self.store, Store::Durable | Store::JetStream { .. }) {
+            batch.encoded.get_or_init(|| EncodedPush {
+                output: self.output[bytes..].to_vec(),
+                unconfirmed: self.unconfirmed[commands..].to_vec(),
+            });
+        }
+        Ok(())
+    }
+
+    /// Buffers a push of JSON payloads, until the next `send`, `confirm` or `pop`.
+    pub(crate) fn push(&mut self, queue: &str, payloads: &[&str]) -> Result<()> {
         match self.store {
             Store::Ephemeral => {
-                let messages = format!(r#",{{"payload":{payload}}}"#).repeat(count);
-                let body = format!(r#"{{"queue":"{queue}","messages":[{}]}}"#, &messages[1..]);
+                let joined = payloads.join(r#"},{"payload":"#);
+                let body = format!(r#"{{"queue":"{queue}","messages":[{{"payload":{joined}}}]}}"#);
                 self.write_http("POST", "ephemeral/push", &body)?;
                 self.unconfirmed.push((r#""pushed""#, 1));
             }
             Store::Durable => {
-                let items = Vec::from_iter((0..count).map(|_| {
+                let items = Vec::from_iter(payloads.iter().map(|payload| {
                     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
                     format!(r#"{{"queue":"{queue}","transactionId":"{id}","payload":{payload}}}"#)
                 }));
                 self.write_http("POST", "push", &format!(r#"{{"items":[{}]}}"#, items.join(",")))?;
-                self.unconfirmed.push((r#""queued""#, count));
+                self.unconfirmed.push((r#""queued""#, payloads.len()));
             }
             Store::RedisList => {
-                self.write_redis(&[vec!["RPUSH", queue], vec![payload; count]].concat())?;
+                self.write_redis(&[&["RPUSH", queue][..], payloads].concat())?;
                 self.unconfirmed.push((":", 1));
             }
             Store::RedisStream { is_capped } => {
                 let cap: &[&str] = if is_capped { &["MAXLEN", "~", "10000"] } else { &[] };
-                let command = [&["XADD", queue], cap, &["*", "d", payload]].concat();
-                for _ in 0..count {
+                for &payload in payloads {
+                    let command = [&["XADD", queue], cap, &["*", "d", payload]].concat();
                     self.write_redis(&command)?;
                     self.unconfirmed.push(("-", 1));
                 }
             }
             Store::Nats => {
-                for _ in 0..count {
+                for payload in payloads {
                     write!(&mut self.output, "PUB {queue} {}\r\n{payload}\r\n", payload.len())?;
                 }
             }
             Store::JetStream { .. } => {
-                for _ in 0..count {
+                for payload in payloads {
                     self.write_nats(queue, payload)?;
                     self.unconfirmed.push((r#""seq""#, 1));
                 }
             }
         }
         Ok(())
+    }
+
+    /// Calls a service through queen's `request` route, and returns the payload of the reply.
+    pub(crate) async fn call(&mut self, service: &str, payload: &str) -> Result<&[u8]> {
+        let body = format!(r#"{{"queue":"{service}","payload":{payload}}}"#);
+        self.write_http("POST", "ephemeral/request", &body)?;
+        self.confirm().await?;
+        self.read_http().await?;
+        let Message { payload } = serde_json::from_slice(&self.body)?;
+        Ok(payload.get().as_bytes())
     }
 
     /// Returns the payload for [`Pop::Wait`]. Fails if there are too few messages.

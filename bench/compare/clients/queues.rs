@@ -1,10 +1,13 @@
-//! Pushes and pops, without client libraries.
+//! Pushes, pops and calls over HTTP. Only the workers of calls use a client library.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
+use queen_rpc::{Client, Options};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use crate::batches::Batches;
 use crate::queue_client::{Pop, QueueClient};
 use crate::schedule::{Arrivals, Window, now};
 use crate::{Job, Payload, Result, finish, report, spawn_or_exit};
@@ -13,6 +16,17 @@ pub(crate) const QUEUE: &str = "jobs";
 const DELIVERIES_PER_S: u32 = 2000;
 /// They take turns, so that a push does not wait for the response to the previous one.
 const PRODUCERS: u32 = 8;
+/// More than there are callers, because NATS does not limit a worker's calls either.
+const WORKER_SLOTS: usize = 64;
+
+/// How a requester sends a request and receives the reply.
+#[derive(Clone, Copy)]
+pub(crate) enum Route {
+    /// It pushes, waits for the response as an SDK does, and pops from its own inbox.
+    PushAndPop,
+    /// It uses queen's `request` route.
+    Request,
+}
 
 fn payload(number: u64) -> String {
     String::from_utf8(Payload::new(number).encode()).expect("JSON is UTF-8")
@@ -22,21 +36,27 @@ fn number_of(payload: &[u8]) -> Result<u64> {
     Ok(serde_json::from_slice::<Payload>(payload)?.number)
 }
 
-/// Pushes `batches` on each connection, or pops them if `pop` is set. Returns the time taken.
-async fn transfer(job: &Job, batches: usize, pop: Option<Pop>) -> Result<Duration> {
+/// Pushes `steps` times on each connection, or pops if `pop` is set. Returns the time taken.
+async fn transfer(
+    job: &Job,
+    batches: &'static Batches,
+    steps: usize,
+    pop: Option<Pop>,
+) -> Result<Duration> {
     let mut clients = Vec::new();
     for _ in 0..job.count {
         clients.push(QueueClient::open(&job.url).await?);
     }
-    let batch = job.batch;
+    let pipeline = job.pipeline.unwrap_or(1);
     let start = now();
     let run = |mut client: QueueClient| async move {
-        let payload = payload(0);
-        for _ in 0..batches {
+        for _ in 0..steps {
             if let Some(pop) = pop {
                 client.pop(QUEUE, pop).await?;
             } else {
-                client.push(QUEUE, &payload, batch)?;
+                for _ in 0..pipeline {
+                    client.push_batch(QUEUE, batches.next())?;
+                }
                 client.confirm().await?;
             }
         }
@@ -50,14 +70,15 @@ async fn transfer(job: &Job, batches: usize, pop: Option<Pop>) -> Result<Duratio
 /// memory, it repeats that with a new queue until the timed passes add up to the round.
 pub(crate) async fn batches(job: &Job, window: Window, pop: Option<Pop>) -> Result<()> {
     let mut admin = QueueClient::open(&job.url).await?;
-    let messages_per_step = job.batch * job.count as usize;
-    let batches = job.messages / messages_per_step;
+    let messages_per_step = job.batch * job.pipeline.unwrap_or(1) * job.count as usize;
+    let steps = job.messages.div_ceil(messages_per_step);
+    let batches = Batches::generate(job);
     let mut pass = async || {
         admin.create_queue(QUEUE).await?;
-        let mut elapsed = transfer(job, batches, None).await?;
+        let mut elapsed = transfer(job, batches, steps, None).await?;
         if let Some(pop) = pop {
             admin.create_group(QUEUE, pop).await?;
-            elapsed = transfer(job, batches, Some(pop)).await?;
+            elapsed = transfer(job, batches, steps, Some(pop)).await?;
         }
         admin.delete_queue(QUEUE).await.map(|()| elapsed)
     };
@@ -68,7 +89,7 @@ pub(crate) async fn batches(job: &Job, window: Window, pop: Option<Pop>) -> Resu
     let (mut messages, mut elapsed) = (0, Duration::ZERO);
     while elapsed < window.duration {
         elapsed += pass().await?;
-        messages += batches * messages_per_step;
+        messages += steps * messages_per_step;
     }
     finish(&(messages as f64 / elapsed.as_secs_f64()).to_string()).await
 }
@@ -80,15 +101,32 @@ pub(crate) async fn respond(url: &str, workers: u32) -> Result<()> {
         spawn_or_exit(async move {
             loop {
                 let number = number_of(client.pop(QUEUE, Pop::Wait).await?)?;
-                client.push(&format!("inbox-{number}"), &payload(number), 1)?;
+                client.push(&format!("inbox-{number}"), &[&payload(number)])?;
+                client.confirm().await?;
             }
         });
     }
     finish("ready").await
 }
 
-/// Each requester pushes a request, and waits for the reply in its own inbox.
-pub(crate) async fn request(url: &str, requesters: u32, window: Window) -> Result<()> {
+/// Echoes the calls of [`Route::Request`]. Each worker has its own session.
+pub(crate) async fn serve(url: &str, workers: u32) -> Result<()> {
+    let mut services = Vec::new();
+    for _ in 0..workers {
+        let echo = |payload: Payload| async { Ok::<_, Infallible>(payload) };
+        let client = Client::new(&[url], Options::default())?;
+        services.push(client.serve(QUEUE, echo, WORKER_SLOTS).await?);
+    }
+    finish("ready").await
+}
+
+/// Each requester has its own connection, and waits for a reply before its next request.
+pub(crate) async fn request(
+    url: &str,
+    requesters: u32,
+    window: Window,
+    route: Route,
+) -> Result<()> {
     let measured = window.begin();
     let mut tasks = JoinSet::<Result<_>>::new();
     for number in 0..u64::from(requesters) {
@@ -100,8 +138,15 @@ pub(crate) async fn request(url: &str, requesters: u32, window: Window) -> Resul
             let mut latencies = Vec::new();
             while now() < measured.end || latencies.is_empty() {
                 let sent = now();
-                client.push(QUEUE, &request, 1)?;
-                if client.pop(&inbox, Pop::Wait).await? != request.as_bytes() {
+                let reply = match route {
+                    Route::PushAndPop => {
+                        client.push(QUEUE, &[&request])?;
+                        client.confirm().await?;
+                        client.pop(&inbox, Pop::Wait).await?
+                    }
+                    Route::Request => client.call(QUEUE, &request).await?,
+                };
+                if reply != request.as_bytes() {
                     return Err("the reply differs from the request".into());
                 }
                 if sent >= measured.start {
@@ -152,7 +197,7 @@ pub(crate) async fn deliver(url: &str, consumers: u32, window: Window) -> Result
         let queue = format!("inbox-{}", pushed % consumers);
         let producer = &mut producers[(pushed % PRODUCERS) as usize];
         producer.confirm().await?;
-        producer.push(&queue, &payload(due.as_nanos() as u64), 1)?;
+        producer.push(&queue, &[&payload(due.as_nanos() as u64)])?;
         producer.send().await?;
         pushed += 1;
     }

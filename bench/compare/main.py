@@ -18,7 +18,7 @@ from statistics import median
 from subprocess import check_output, run
 
 import report
-from report import PARTS, ROOT, describe_ratio, number
+from report import PARTS, ROOT, UNRELEASED, describe_ratio, number
 from systems import (
     PYTHON_SDK,
     TARGET,
@@ -135,8 +135,12 @@ def describe_setup(options, systems):
     cpuinfo = Path("/proc/cpuinfo").read_text()
     model = re.search(r"^model name\s*: (.+)", cpuinfo, re.M)
     kind = "a virtual machine" if " hypervisor" in cpuinfo else "a machine"
+    version = check_output([options.broker, "--version"], text=True).strip()
+    # The broker reports the version of the previous release until the next one.
+    if "\n## Unreleased\n" in (ROOT / "CHANGELOG.md").read_text():
+        version += UNRELEASED
     setup = {
-        "queen": check_output([options.broker, "--version"], text=True).strip(),
+        "queen": version,
         "commit": commit,
         "profile": options.broker.parent.name,
         "machine": f"{kind} with {os.cpu_count()} CPUs ({model[1] if model else platform.machine()})",

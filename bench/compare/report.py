@@ -1,12 +1,13 @@
 """Generates the charts and tables of the README and docs/reference/benchmarks.md from bench/results.
 
-They show the newest version. Each row comes from the run that is least favourable to queen, and so does each end of
-its range.
+They show the newest release, except for the parts that have been measured on an unreleased build since then. Each row
+comes from the run that is least favourable to queen, and so does each end of its range.
 """
 
 import json
 import math
 import re
+from collections import Counter
 from html import escape
 from pathlib import Path
 
@@ -14,6 +15,8 @@ ROOT = Path(__file__).resolve().parents[2]
 PARTS = (
     "load isolation clients payloads tls polling relay grpc topics queues cycles http scaling durable jobs memory"
 ).split()
+# Follows the version of a build that has changes since that release.
+UNRELEASED = "+dev"
 WIDTH = 720
 QUEEN, NATS, REDIS, TEXT, MUTED = "#6f42c1", "#2a9d8f", "#e07b39", "#24292f", "#656d76"
 # The metrics that the tables show, with their names.
@@ -205,7 +208,8 @@ def readme_table(rows, versions):
     for label, patterns in README_ROWS.items():
         if peers := select(rows, *patterns):
             rival = min(peers, key=advantage)
-            lines.append([label, verdict(rival), *pair(rival, readme_peer(rival, versions))])
+            mark = "†" if rival["version"].endswith(UNRELEASED) else ""
+            lines.append([label + mark, verdict(rival), *pair(rival, readme_peer(rival, versions))])
     return markdown(["Workload", "Result", "queen", "Compared with", "Ratio"], lines, 2)
 
 
@@ -315,11 +319,12 @@ def benchmark_sections(parts, rows, versions):
             sections[part][0] += f" The NATS clients are {libraries}; {results['runtimes']}."
             sections[part].append("![Round trips per second](../charts/clients.svg)")
         if part in sections and len({each["commit"] for each in parts.values()}) > 1:
-            sections[part][0] += f" Commit {results['commit']}."
+            sections[part][0] += f" Measured with {results['queen']}, commit {results['commit']}."
         if part == "load":
             sections[part].append("![Latency of short calls](../charts/uneven-handlers.svg)")
     if sizes := [row for row in rows if row["metric"] in BYTES_PER_UNIT]:
-        sections["memory"] = [comparison_table(sizes, versions)]
+        builds = " or ".join(sorted({row["version"] for row in sizes}))
+        sections["memory"] = [f"Measured with {builds}.", comparison_table(sizes, versions)]
     return sections
 
 
@@ -344,20 +349,28 @@ def merge(conditions):
 
 
 def load(out):
-    """Returns the runs of the newest version, and their combined results by part."""
+    """Returns the runs of the newest release and of later builds, and their combined results by part."""
     newest = max((out / "bench/results").iterdir(), key=lambda path: list(map(int, re.findall(r"\d+", path.name))))
-    runs = [json.loads(path.read_text()) for path in sorted(newest.iterdir())]
+    release = newest.name.removesuffix(UNRELEASED)
+    released, unreleased = (
+        [json.loads(path.read_text()) for path in sorted(newest.parent.glob(f"{version}/*.json"))]
+        for version in (release, release + UNRELEASED)
+    )
     parts = {}
     for part in PARTS:
-        measured = [{"commit": run["setup"]["commit"]} | run["parts"][part] for run in runs if part in run["parts"]]
+        runs = [run for run in unreleased if part in run["parts"]] or released
+        measured = [run["setup"] | run["parts"][part] for run in runs if part in run["parts"]]
         # The most complete run determines the order of the rows.
         measured.sort(key=lambda results: -len(results["rows"]))
-        if rows := [row | {"run": run} for run, results in enumerate(measured) for row in results["rows"]]:
+        rows = []
+        for run, results in enumerate(measured):
+            rows += [row | {"run": run, "version": results["queen"]} for row in results["rows"]]
+        if rows:
             combined = list(map(least_favourable, group(rows, "workload", "metric", "peer")))
             # A run can repeat only some rows of a part.
             run_counts = [{"runs": count} for count in sorted(len(row["by_run"]) for row in combined)]
             parts[part] = merge(measured + run_counts) | {"rows": combined}
-    return runs, parts
+    return released + unreleased, parts
 
 
 def generate(out):
@@ -370,16 +383,19 @@ def generate(out):
     write(out / "docs/charts/clients.svg", clients_chart(rows, setup))
     peers = " and ".join(setup[key] for key in ("nats", "redis") if key in setup) or "the references"
 
-    def conditions(run_count, link):
-        return (
-            f"Measured with {setup['queen']} in [{plural(run_count, 'run')}]({link}) on {setup['machine']},"
-            f" over loopback, against {peers}."
-        )
+    def conditions(run_counts, link, mark=""):
+        builds = []
+        for version, count in sorted(run_counts.items()):
+            machine = merge(run["setup"] for run in runs if run["setup"]["queen"] == version)["machine"]
+            note = f" (unreleased{mark})" if version.endswith(UNRELEASED) else ""
+            builds.append(f"{version}{note} in [{plural(count, 'run')}]({link}) on {machine}")
+        return f"Measured over loopback against {peers}: {', and '.join(builds)}."
 
     sections = benchmark_sections(parts, rows, setup)
-    sections["setup"] = [conditions(len(runs), "../../bench/results")]
-    run_counts = [len(row["by_run"]) for patterns in README_ROWS.values() for row in select(rows, *patterns)]
-    summary = [readme_table(rows, setup), conditions(min(run_counts, default=0), "bench/results")]
+    sections["setup"] = [conditions(Counter(run["setup"]["queen"] for run in runs), "../../bench/results")]
+    shown = [row for patterns in README_ROWS.values() for row in select(rows, *patterns)]
+    run_counts = {same[0]["version"]: min(len(row["by_run"]) for row in same) for same in group(shown, "version")}
+    summary = [readme_table(rows, setup), conditions(run_counts, "bench/results", ", †")]
     update_page(out, "docs/reference/benchmarks.md", sections)
     update_page(out, "README.md", {"summary": summary})
 

@@ -441,5 +441,7 @@ mod tests {
         let nested = |depth| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
         check(&nested(63));
         assert_eq!(container(nested(64).as_bytes()), None);
+        // If the stack overflowed, the object's bit would be taken for the mark of the depth.
+        assert_eq!(container(format!(r#"{{"a":{}}}"#, nested(63)).as_bytes()), None);
     }
 }

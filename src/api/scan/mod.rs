@@ -158,12 +158,11 @@ fn digits(input: &[u8]) -> Option<&[u8]> {
 
 /// Whether `json` may contain `RESERVED_KEY`, with or without escapes.
 pub(crate) fn may_have_reserved_key(json: &[u8]) -> bool {
-    // The key consists of `$`, `:` and characters from `R` on. The escapes of `<`, `>` and `&`,
+    // Its prefix consists of `$` and characters from `_` on. The escapes of `<`, `>` and `&`,
     // which some encoders always write, must not match.
-    let may_be_in_key = |at: usize| {
-        matches!(json.get(at + 4..at + 6), Some(b"24" | b"3a" | b"3A" | [b'5'..=b'7', _]))
-    };
+    let may_be_in_prefix =
+        |at: usize| matches!(json.get(at + 4..at + 6), Some(b"24" | [b'5'..=b'7', _]));
     memchr2(b'$', b'\\', json).is_some()
         && (memmem::find(json, b"$serde_json").is_some()
-            || memmem::find_iter(json, b"\\u00").any(may_be_in_key))
+            || memmem::find_iter(json, b"\\u00").any(may_be_in_prefix))
 }

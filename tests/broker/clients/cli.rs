@@ -186,6 +186,9 @@ fn subscribe_reports_gaps_and_outlasts_a_restart() {
     let broker = BrokerBuilder::any().start();
     let shell = Shell::at(&broker);
     let mut tail = Tail::start(&broker);
+    // The broker lists a subscriber before that has the result. Until then, a restart is no gap.
+    shell.run(&[("publish q 0", 0, "")]);
+    assert_eq!(read_line(&mut tail.0.stdout), "0");
     broker.kill();
     let _restarted = broker.restart();
     assert_eq!(read_line(&mut tail.0.stderr), "queen: gap: messages may be missing here");

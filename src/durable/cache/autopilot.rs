@@ -4,6 +4,8 @@
 //! takes, and the next batches are sized to take a quarter of their lease. The size is rounded up, so
 //! it also grows for a handler that takes as long for any batch. A batch is at most four times as
 //! large as one that has been measured, so a fast group reaches 200 with its fifth pop.
+//!
+//! If a worker returns the rest of a batch, the next one is no larger than the part that it has run.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, Hash};
@@ -56,6 +58,16 @@ pub(crate) struct Lease {
     pub(crate) cursors: usize,
     /// A handler that fails at once says nothing about the speed.
     pub(crate) has_failed: bool,
+    /// The messages that its worker has given back without running them.
+    pub(crate) returned: i64,
+}
+
+/// What remains of a lease's messages in a partition that it no longer holds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Remainder {
+    pub(crate) unsettled: i64,
+    /// The first of them has run and failed.
+    pub(crate) has_failed: bool,
 }
 
 /// The limits of one pop.
@@ -104,12 +116,13 @@ impl Autopilot {
     }
 
     /// Records that a lease no longer holds one of its partitions.
-    pub(crate) fn on_released(&mut self, now_us: i64, lease_id: Uuid, is_settled: bool) {
+    pub(crate) fn on_released(&mut self, now_us: i64, lease_id: Uuid, remainder: Remainder) {
         let Some(lease) = self.leases.get_mut(&lease_id) else {
             return;
         };
         lease.cursors -= 1;
-        lease.has_failed |= !is_settled;
+        lease.has_failed |= remainder.unsettled > 0;
+        lease.returned += (remainder.unsettled - i64::from(remainder.has_failed)).max(0);
         if lease.cursors == 0
             && let Some((lease, group)) = self.remove(lease_id)
         {
@@ -119,6 +132,9 @@ impl Autopilot {
             let fitting = (lease.messages.saturating_mul(target_us) - 1) / took_us + 1;
             let measured = if lease.has_failed { 0 } else { lease.messages };
             group.batch = fitting.clamp(1, group.batch.max(GROWTH_FACTOR * measured).max(1));
+            if (1..lease.messages).contains(&lease.returned) {
+                group.batch = group.batch.min(lease.messages - lease.returned);
+            }
             group.valid_until_us = now_us + length_us;
         }
     }
@@ -151,7 +167,15 @@ mod tests {
             let size = self.autopilot.size(self.now_us, group, 0);
             let (start_us, end_us, messages) =
                 (self.now_us, self.now_us + LEASE_US, size.batch.min(200));
-            let lease = Lease { group, start_us, end_us, messages, cursors: 1, has_failed: false };
+            let lease = Lease {
+                group,
+                start_us,
+                end_us,
+                messages,
+                cursors: 1,
+                has_failed: false,
+                returned: 0,
+            };
             self.autopilot.on_leased(lease_id, lease);
             (lease_id, PopSize { batch: messages, ..size })
         }
@@ -165,7 +189,9 @@ mod tests {
             [(); N].map(|()| {
                 let (lease_id, size) = self.pop();
                 self.now_us += duration_us(size.batch);
-                self.autopilot.on_released(self.now_us, lease_id, is_settled);
+                let unsettled = if is_settled { 0 } else { size.batch };
+                let remainder = Remainder { unsettled, has_failed: !is_settled };
+                self.autopilot.on_released(self.now_us, lease_id, remainder);
                 size.batch
             })
         }
@@ -203,11 +229,27 @@ mod tests {
     }
 
     #[test]
+    fn batch_shrinks_to_the_part_that_has_run() {
+        // A batch that comes back whole shows nothing.
+        for (unsettled, has_failed, next) in [(197, false, 3), (200, true, 1), (200, false, 200)] {
+            let mut workers = Workers::default();
+            workers.run::<5>(true, |_| 1);
+            let (lease_id, _) = workers.pop();
+            workers.now_us += 1_000_000;
+            let remainder = Remainder { unsettled, has_failed };
+            workers.autopilot.on_released(workers.now_us, lease_id, remainder);
+            assert_eq!(workers.pop().1.batch, next);
+        }
+    }
+
+    #[test]
     fn workers_count_between_their_ack_and_their_next_pop() {
         let mut workers = Workers::default();
         let leases = [(); 3].map(|()| workers.pop());
         assert_eq!(leases.map(|(_, size)| size.workers), [1, 2, 3]);
-        leases.iter().for_each(|&(lease_id, _)| workers.autopilot.on_released(1, lease_id, true));
+        for (lease_id, _) in leases {
+            workers.autopilot.on_released(1, lease_id, Remainder::default());
+        }
         let mut count =
             |at_us, waiting| workers.autopilot.size(at_us, GroupKey(1), waiting).workers;
         assert_eq!([count(1, 0), count(WORKERS_PEAK_US, 0), count(WORKERS_PEAK_US, 9)], [3, 1, 9]);

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use super::batch::{IdGenerator, PendingBatch};
 use super::task::{Locks, Scratch, StepOutcome, Task, TaskKind, Ticket};
 use crate::admin::Scope;
+use crate::cache::autopilot::Remainder;
 use crate::cache::{
     Cache, CacheEntry, CacheLimits, CursorRef, JOB_CURSORS_MAX, Load, PartitionRef, QueueKey,
 };
@@ -415,8 +416,11 @@ impl Planner<'_> {
                 consumers.push(ConsumerEvent::Leased { lease_id, until_us: state.lease_until_us });
             }
             if let Some(lease_id) = before.lease_id.filter(|&id| state.lease_id != Some(id)) {
-                let is_settled = state.committed >= before.batch_end;
-                self.cache.autopilot.on_released(self.now_us, lease_id, is_settled);
+                let remainder = Remainder {
+                    unsettled: before.batch_end - state.committed,
+                    has_failed: state.retries > before.retries,
+                };
+                self.cache.autopilot.on_released(self.now_us, lease_id, remainder);
             }
             let lease_ended = before.is_leased(self.now_us) && state.lease_id.is_none();
             if lease_ended {

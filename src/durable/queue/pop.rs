@@ -460,6 +460,7 @@ impl Planner<'_> {
                     messages,
                     cursors: picks.len(),
                     has_failed: false,
+                    returned: 0,
                 };
                 self.cache.autopilot.on_leased(lease_id, lease);
             }

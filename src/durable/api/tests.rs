@@ -109,6 +109,7 @@ fn claim(partition: &str, partition_id: i64, slices: &[(i64, i64, i64)]) -> Part
         partition: Arc::from(partition),
         partition_id,
         attempt: 3,
+        expired_leases: 0,
         slices: slices.iter().map(slice).collect(),
     }
 }
@@ -215,6 +216,7 @@ fn only_pop_errors_use_pop_envelope() {
 fn encodes_ack_results() {
     let outcome = |error, lease_released, dead_lettered, noop| AckOutcome {
         conflated: None,
+        retry_window_ms: None,
         transaction_id: "t".into(),
         error,
         lease_released,

@@ -166,6 +166,7 @@ mod tests {
             group: "".into(),
             lease_id: None,
             error: None,
+            default_retry_limit: None,
         };
         let request = move |_| request_for(Command::Ack(vec![ack.clone(); messages]));
         (0..count).map(request)

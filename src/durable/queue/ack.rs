@@ -18,7 +18,9 @@ use uuid::Uuid;
 use super::batch::IDS_PER_WORK;
 use super::planner::{Blocked, Plan, Planner, collect_all};
 use super::search::SearchExtent;
-use super::settle::{AckItem, AckTime, FailedMessage, LeaseCheck, Settled, renew, renewal, settle};
+use super::settle::{
+    AckItem, AckTime, FailedMessage, LeaseCheck, Settled, renew, renewal, retry_window_ms, settle,
+};
 use crate::cache::{CursorRef, Load, PartitionRef};
 use crate::storage::cipher::AssociatedData;
 use crate::storage::lease_id::lease_scope;
@@ -116,6 +118,7 @@ impl Planner<'_> {
                 dead_lettered: false,
                 noop: false,
                 conflated: None,
+                retry_window_ms: None,
             });
         }
         let mut redelivered = BTreeSet::new();
@@ -138,6 +141,7 @@ impl Planner<'_> {
                     }
                     _ => Vec::new(),
                 };
+                let options = self.options(cursor.partition.queue);
                 for (index, result) in indexes.into_iter().zip(settled.outcomes) {
                     let outcome = &mut outcomes[index];
                     outcome.error = result.error;
@@ -146,6 +150,9 @@ impl Planner<'_> {
                     outcome.lease_released = settled.released && result.error.is_none();
                     outcome.dead_lettered = result.dead_lettered;
                     outcome.noop = result.noop;
+                    outcome.retry_window_ms = acks[index]
+                        .default_retry_limit
+                        .map(|limit| retry_window_ms(options, limit));
                     redelivered.extend(result.is_redelivered.then_some(index));
                 }
                 let update = CursorUpdate {
@@ -237,7 +244,8 @@ impl Planner<'_> {
                 }
                 (status, _) => status,
             };
-            Ok(AckItem { offset, status, lease, error: ack.error.as_deref() })
+            let default_retry_limit = ack.default_retry_limit;
+            Ok(AckItem { offset, status, lease, error: ack.error.as_deref(), default_retry_limit })
         }))?;
         let time = AckTime { sent_us: self.sent_us, now_us: self.now_us };
         let options = self.options(cursor.partition.queue);

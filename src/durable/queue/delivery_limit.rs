@@ -4,9 +4,12 @@
 //! delivered again one at a time, and only a message that was leased alone is dead-lettered. An
 //! ack that fails a single message does show it, so only that one is delivered alone.
 //!
+//! Without `maxDeliveries`, only the limit of [`crashes`] applies.
+//!
 //! `pop` calls [`Planner::apply_delivery_limit`] before it reads a partition. The dead letter commits
 //! with the batch.
 
+use super::crashes;
 use super::planner::{Plan, Planner};
 use super::settle::{self, FailedMessage};
 use crate::cache::CursorRef;
@@ -23,24 +26,22 @@ impl Planner<'_> {
     ) -> Plan<Option<i64>> {
         let limit = self.options(cursor.partition.queue).max_deliveries as i32;
         let mut state = self.cache.cursor(cursor);
-        if limit == 0 {
-            let isolated = state.committed..self.isolated_end(cursor, omits_batch);
-            let partition = self.cache.partition(cursor.partition);
-            let live = isolated.filter(|&offset| !partition.is_expired(offset)).count() as i64;
-            return Ok((live > 0).then_some((live / 2).max(1)));
-        }
         let unsettled = self.delivered_range(cursor);
         let offset = unsettled.start;
-        if state.attempts >= limit
-            && unsettled.end == offset + 1
-            && state.isolated_end > offset
+        let was_alone = unsettled.end == offset + 1 && state.isolated_end > offset;
+        let error = match limit {
+            0 => crashes::limit_error(&state),
+            _ => (was_alone && state.attempts >= limit)
+                .then(|| format!("not acknowledged after {} deliveries", state.attempts)),
+        };
+        if let Some(error) = error
             && !self.has_expired(cursor.partition, offset)?
             && let Some(record) = self.read_one(cursor.partition, offset)?
         {
             self.reserve_expiry_work(cursor.partition.queue)?;
             let failure = FailedMessage {
                 offset,
-                error: format!("not acknowledged after {} deliveries", state.attempts),
+                error,
                 retries: state.retries,
                 reason: DeadLetterReason::DeliveryLimit,
             };
@@ -50,7 +51,13 @@ impl Planner<'_> {
             state = settle::expire(&state, offset + 1, self.now_us);
             self.move_cursor(cursor, state);
         }
-        Ok((state.committed < self.isolated_end(cursor, omits_batch)).then_some(1))
+        let isolated = state.committed..self.isolated_end(cursor, omits_batch);
+        if limit > 0 {
+            return Ok((!isolated.is_empty()).then_some(1));
+        }
+        let partition = self.cache.partition(cursor.partition);
+        let live = isolated.filter(|&offset| !partition.is_expired(offset)).count() as i64;
+        Ok((live > 0).then_some((live / 2).max(1)))
     }
 
     /// The offset before which messages are delivered apart from all others. It is extended over

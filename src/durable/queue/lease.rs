@@ -23,7 +23,9 @@ impl Planner<'_> {
         let deadlines = cursors.iter().map(|&cursor| {
             let state = self.cache.cursor(cursor);
             let lease_until_us = state.lease_until_us.max(until_us);
-            self.move_cursor(cursor, CursorState { lease_until_us, ..state });
+            let new_count = extend.expired_leases.get(&cursor.partition.id);
+            let expired_leases = new_count.copied().unwrap_or(state.expired_leases);
+            self.move_cursor(cursor, CursorState { lease_until_us, expired_leases, ..state });
             lease_until_us
         });
         Ok(Extended {

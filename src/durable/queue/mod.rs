@@ -9,6 +9,7 @@ pub mod api;
 pub(super) mod batch;
 mod configure;
 mod conflation;
+mod crashes;
 mod delivery_limit;
 mod dispose;
 mod expire;

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::batch::BATCH_EXPIRY_WORK;
+use super::crashes::expired_leases;
 use super::planner::{Blocked, Plan, Planner};
 use super::read::Messages;
 use crate::cache::autopilot::{GroupKey, Lease};
@@ -501,6 +502,7 @@ impl Planner<'_> {
             before.retries = 0;
             before.attempts = 0;
         }
+        before.expired_leases = expired_leases(&before);
         before.isolated_end = self.isolated_end(cursor, pop.omits_batch);
         // A message that `maxDeliveries` redelivers on its own was already delivered in a batch.
         let attempts = before.attempts.max(i32::from(end <= before.isolated_end)).saturating_add(1);
@@ -536,6 +538,7 @@ impl Planner<'_> {
             partition: self.cache.partition(cursor.partition).name.clone(),
             partition_id: cursor.partition.id,
             attempt: attempts.unsigned_abs(),
+            expired_leases: before.expired_leases.unsigned_abs(),
             ttl: self.options(cursor.partition.queue).ttl(),
             slices: messages.slices,
         }

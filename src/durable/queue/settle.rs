@@ -17,7 +17,7 @@ use crate::types::{AckError, AckStatus, DeadLetterReason, QueueOptions};
 /// A cursor stores this much of an error, which keeps its row small.
 const ERROR_CHARS_MAX: usize = 400;
 
-const BACKOFF_MS_MAX: f64 = 60_000.0;
+const BACKOFF_MS_MAX: u32 = 60_000;
 
 /// A renewal writes every cursor of its lease, so one that gains less than this, and less than 1/64
 /// of the lease, is left out.
@@ -32,6 +32,7 @@ pub(crate) struct AckItem<'a> {
     pub(crate) lease: LeaseCheck,
     /// The consumer's error message.
     pub(crate) error: Option<&'a str>,
+    pub(crate) default_retry_limit: Option<u32>,
 }
 
 /// The lease check that an ack requests.
@@ -227,7 +228,9 @@ fn fail(
     if status == AckStatus::Retry {
         return;
     }
-    if i64::from(state.retries) < i64::from(options.retry_limit) {
+    let mut own_items = items.iter().filter(|item| item.offset == Some(offset));
+    let limit = options.retry_limit_or(own_items.find_map(|item| item.default_retry_limit));
+    if i64::from(state.retries) < i64::from(limit) {
         let delay_ms = options.retry_delay_ms.unwrap_or(backoff_ms(state.retries));
         state.retries += 1;
         if delay_ms > 0 {
@@ -253,8 +256,21 @@ fn fail(
 fn backoff_ms(retries: i32) -> u32 {
     match retries {
         ..=0 => 0,
-        _ => (1_000.0 * 1.4_f64.powi(retries - 1)).round().min(BACKOFF_MS_MAX) as u32,
+        _ => ((1_000.0 * 1.4_f64.powi(retries - 1)).round() as u32).min(BACKOFF_MS_MAX),
     }
+}
+
+/// The sum of the pauses between the first failure of a message and its last retry.
+pub(crate) fn retry_window_ms(options: &QueueOptions, default_retry_limit: u32) -> u64 {
+    let redeliveries_max = options.max_deliveries.checked_sub(1).unwrap_or(u32::MAX);
+    let retries = options.retry_limit_or(Some(default_retry_limit)).min(redeliveries_max);
+    if let Some(delay_ms) = options.retry_delay_ms {
+        return u64::from(retries) * u64::from(delay_ms);
+    }
+    // The limit can be a million, and only the first few pauses are shorter than the maximum.
+    let shortfalls = (0..retries.cast_signed()).map(|index| BACKOFF_MS_MAX - backoff_ms(index));
+    let shortfall_ms: u32 = shortfalls.take_while(|&ms| ms > 0).sum();
+    u64::from(retries) * u64::from(BACKOFF_MS_MAX) - u64::from(shortfall_ms)
 }
 
 fn validate(before: &CursorState, sent_us: i64, item: &AckItem<'_>) -> ItemResult {
@@ -342,7 +358,13 @@ mod tests {
     }
 
     fn item(offset: i64, status: AckStatus) -> AckItem<'static> {
-        AckItem { offset: Some(offset), status, lease: LeaseCheck::Lease(LEASE), error: None }
+        AckItem {
+            offset: Some(offset),
+            status,
+            lease: LeaseCheck::Lease(LEASE),
+            error: None,
+            default_retry_limit: None,
+        }
     }
 
     fn options(retry_limit: u32) -> QueueOptions {
@@ -527,6 +549,26 @@ mod tests {
         };
         assert_eq!(delays_ms(None), [0, 1_000, 1_400, 1_960, 56_694, 60_000, 60_000]);
         assert_eq!([delays_ms(Some(0)), delays_ms(Some(5_000))], [[0; 7], [5_000; 7]]);
+    }
+
+    #[test]
+    fn retry_window_is_the_time_until_the_last_retry() {
+        let failed = [AckItem { default_retry_limit: Some(20), ..item(10, AckStatus::Failed) }];
+        let fixed = QueueOptions { retry_delay_ms: Some(500), ..QueueOptions::default() };
+        for (options, expected_s) in
+            [(QueueOptions::default(), 555), (fixed, 10), (options(10), 49), (options(0), 0)]
+        {
+            let pauses_ms = (0..)
+                .map(|retries| {
+                    settle(&CursorState { retries, ..leased() }, &options, TIME, &failed)
+                })
+                .take_while(|settled| !settled.is_exhausted)
+                .map(|settled| (settled.state.held_until_us - NOW).max(0) as u64 / 1_000);
+            let window_ms = retry_window_ms(&options, 20);
+            assert_eq!((window_ms, window_ms / 1_000), (pauses_ms.sum(), expected_s));
+        }
+        let few_deliveries = QueueOptions { max_deliveries: 4, ..QueueOptions::default() };
+        assert_eq!(retry_window_ms(&few_deliveries, 20), 2_400);
     }
 
     #[test]

@@ -183,6 +183,7 @@ impl<'a> Statement<'a> {
             row.acked_us,
             row.lease_s,
             writes.cursor_errors.get(&(*group_id, *partition_id)).map(|error| replace_nul(error)),
+            row.expired_leases,
         ]);
         if !writes.cursors.is_empty() {
             add_fragment!(self, "updated_cursors.sql");

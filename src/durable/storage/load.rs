@@ -434,6 +434,7 @@ fn cursors_of(rows: &[Row]) -> Result<Vec<(i64, CursorState)>, DbError> {
             lease_s: row.try_get("lease_s")?,
             retries: row.try_get("retries")?,
             attempts: row.try_get("attempts")?,
+            expired_leases: row.try_get("expired_leases")?,
             held_until_us: row.try_get("held_until_us")?,
             settled_us: row.try_get("settled_us")?,
             delivered_us: row.try_get("delivered_us")?,

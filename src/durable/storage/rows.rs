@@ -196,6 +196,8 @@ pub struct CursorState {
     pub retries: i32,
     /// Deliveries since `committed` last moved.
     pub attempts: i32,
+    /// Earlier expired leases of the message at `committed`. Read it through `queue::crashes`.
+    pub expired_leases: i32,
     /// Nothing is delivered before this time (`retryDelay`).
     pub held_until_us: i64,
     /// When a message was last settled, or 0.

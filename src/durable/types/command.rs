@@ -1,6 +1,7 @@
 //! Validated durable requests, as sent from a shard (a thread that serves connections) to the
 //! engine (the thread that executes them against PostgreSQL).
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
@@ -320,6 +321,8 @@ pub struct Ack {
     pub(crate) lease_id: Option<Box<str>>,
     /// The consumer's error message, stored with a dead letter.
     pub(crate) error: Option<Box<str>>,
+    /// Replaces the queue's retry limit, unless `configure` or a policy has set that.
+    pub(crate) default_retry_limit: Option<u32>,
 }
 
 /// The `status` of an ack.
@@ -336,12 +339,14 @@ pub(crate) enum AckStatus {
 }
 
 /// Extends a lease.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Extend {
     /// Not validated: a malformed id is treated as an unknown lease.
     pub(crate) lease_id: Box<str>,
     /// The new duration, counted from now.
     pub(crate) seconds: u32,
+    /// New counts of expired leases, by partition id (see `queue::crashes`).
+    pub(crate) expired_leases: BTreeMap<i64, i32>,
 }
 
 /// Acks, pushes, KV operations and timer operations that commit atomically.

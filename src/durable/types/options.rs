@@ -192,6 +192,13 @@ impl QueueOptions {
         QueueOptions { lease_s: IMPLICIT_LEASE_S, ..QueueOptions::default() }
     }
 
+    /// The retry limit that `configure` or a policy has set, or else the consumer's `default`, or
+    /// else the broker's.
+    pub(crate) fn retry_limit_or(&self, default: Option<u32>) -> u32 {
+        let configured = OwnOptions::of(self).retry_limit.or(self.policy_defaults.retry_limit);
+        configured.or(default).unwrap_or(self.retry_limit)
+    }
+
     /// The definition that [`QueueOptions::set_policy`] last applied.
     pub(crate) fn policy(&self) -> PolicyDefinition {
         PolicyDefinition {
@@ -374,6 +381,23 @@ mod tests {
         assert_eq!((options.lease_s, options.retry_limit), (5, 9));
         let options = with_policy(options, DurableDefaults::default());
         assert_eq!((options.lease_s, options.retry_limit), (60, 9));
+    }
+
+    #[test]
+    fn consumers_retry_limit_applies_only_if_none_is_set() {
+        let configured = |retry_limit| {
+            let changes = OptionChanges { retry_limit, ..OptionChanges::default() };
+            changes.applied_to(&QueueOptions::default())
+        };
+        let policy = DurableDefaults { retry_limit: Some(3), ..Default::default() };
+        for (options, expected) in [
+            (QueueOptions::implicit(), 20),
+            (configured(OptionChange::Keep), 20),
+            (configured(Set(3)), 3),
+            (with_policy(QueueOptions::implicit(), policy), 3),
+        ] {
+            assert_eq!([Some(20), None].map(|it| options.retry_limit_or(it)), [expected, 3]);
+        }
     }
 
     #[test]

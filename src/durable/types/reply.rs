@@ -103,6 +103,8 @@ pub struct PartitionClaim {
     pub(crate) partition_id: i64,
     /// Delivery attempt for this group, starting at 1.
     pub(crate) attempt: u32,
+    /// The expired leases that count against the first message.
+    pub(crate) expired_leases: u32,
     pub(crate) ttl: QueueTtl,
     /// In offset order.
     pub(crate) slices: Vec<SegmentSlice>,
@@ -141,6 +143,8 @@ pub struct AckOutcome {
     pub(crate) noop: bool,
     /// Older messages that a conflating group skipped with this ack.
     pub(crate) conflated: Option<u64>,
+    /// The sum of the pauses between a message's retries, if the ack has a default retry limit.
+    pub(crate) retry_window_ms: Option<u64>,
 }
 
 /// Why an ack was rejected.

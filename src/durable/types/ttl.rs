@@ -125,7 +125,7 @@ impl std::ops::AddAssign for ExpiredCounts {
 pub enum DeadLetterReason {
     /// A consumer sent a `dlq` ack, or PostgreSQL rejected a spooled message.
     Rejected,
-    /// The message reached `retryLimit` or `maxDeliveries`.
+    /// The message reached `retryLimit` or `maxDeliveries`, or has crashed its consumer too often.
     DeliveryLimit,
     Timer,
     /// `source` names the limit that applied: the TTL of the `message` or of the `queue`, or

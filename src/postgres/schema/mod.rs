@@ -66,6 +66,7 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/empty_segments.sql") },
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/oldest_release.sql") },
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/broker_exclusion.sql") },
+    Migration { oldest_release: "0.5.0", sql: include_str!("migrations/expired_leases.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

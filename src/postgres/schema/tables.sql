@@ -348,6 +348,7 @@ CREATE TABLE queen.durable_cursor (
   acked_us bigint NOT NULL DEFAULT 0,
   last_error text,
   lease_s integer NOT NULL DEFAULT 0,
+  expired_leases integer NOT NULL DEFAULT 0,
   PRIMARY KEY (group_id, partition_id)
 ) WITH (
   fillfactor = 50,
@@ -373,6 +374,8 @@ COMMENT ON COLUMN queen.durable_cursor.acked_us IS
   'When a consumer last settled a message, or 0. Unlike settled_us, it ignores expiry.';
 COMMENT ON COLUMN queen.durable_cursor.last_error IS
   'The last error that a consumer reported since committed or delivered_us changed.';
+COMMENT ON COLUMN queen.durable_cursor.expired_leases IS
+  'Expired leases counted against the message at committed. Valid only up to attempts.';
 
 CREATE TABLE queen.dead_letter (
   id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,

@@ -105,7 +105,11 @@ fn new_group_skips_existing_messages() {
 }
 
 fn extend(engine: &mut Harness, lease_id: &str) -> u32 {
-    match engine.call(Command::Extend(Extend { lease_id: lease_id.into(), seconds: 1_000 })) {
+    match engine.call(Command::Extend(Extend {
+        lease_id: lease_id.into(),
+        seconds: 1_000,
+        ..Extend::default()
+    })) {
         Ok(Reply::Extended(extended)) => extended.renewed,
         other => panic!("{other:?}"),
     }

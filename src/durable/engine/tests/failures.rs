@@ -42,7 +42,7 @@ fn rejected_request_fails_alone() {
 
 #[test]
 fn replies_without_writes_check_the_term() {
-    let extend = Command::Extend(Extend { lease_id: "".into(), seconds: 1 });
+    let extend = Command::Extend(Extend { lease_id: "".into(), seconds: 1, ..Extend::default() });
     for command in [push("1"), Command::Pop(pop("q")), extend] {
         let mut engine = Harness::new(AMPLE_BYTES);
         engine.push("1");

@@ -51,7 +51,8 @@ fn time_in_the_engine_does_not_count_against_a_lease() {
         engine.advance(IMPLICIT_LEASE_MS - 1_000);
         let lease_id = extended.ack().lease_id.unwrap();
         let ack = engine.submit(Command::Ack(vec![acked.ack()]));
-        let extend = engine.submit(Command::Extend(Extend { lease_id, seconds: 60 }));
+        let extend =
+            engine.submit(Command::Extend(Extend { lease_id, seconds: 60, ..Extend::default() }));
         engine.advance(5_000);
         assert!(
             matches!(engine.reply(ack), Ok(Reply::Acked(outcomes)) if outcomes[0].error.is_none())
@@ -137,4 +138,45 @@ fn abandoned_lease_ends_despite_stalls() {
         let mut pops = (0..25).map(|_| engine.pop(pop("q/p")));
         assert!(pops.any(|popped| popped == ["a"]));
     });
+}
+
+fn set_expired_leases(engine: &mut Harness, message: &Message, count: u32) {
+    let lease_id = message.ack().lease_id.unwrap();
+    let expired_leases = [(message.partition_id, count as i32)].into();
+    engine.call(Command::Extend(Extend { lease_id, seconds: 1, expired_leases })).unwrap();
+}
+
+#[test]
+fn only_expired_leases_of_a_message_that_ran_alone_dead_letter_it() {
+    warm_and_cold(|engine| {
+        engine.push("p/bad p/next r/good");
+        for count in 0..7 {
+            let messages = engine.pop(pop("q"));
+            let [bad, good] =
+                ["bad", "good"].map(|id| messages.iter().find(|it| **it == id).unwrap());
+            assert_eq!([bad.expired_leases, good.expired_leases], [count, count.min(2)]);
+            if count >= 2 {
+                set_expired_leases(engine, bad, count + 1);
+            }
+            engine.advance(IMPLICIT_LEASE_MS);
+            // A worker whose event loop was blocked comes too late.
+            set_expired_leases(engine, bad, 0);
+        }
+        let next = engine.pop(pop("q/p")).remove(0);
+        assert!(next == "next" && next.expired_leases == 0, "{next:?}");
+        assert_eq!(engine.pop(pop("q/r")), ["good"]);
+        assert_eq!(engine.store.dead_letters.len(), 1);
+    });
+}
+
+#[test]
+fn returned_message_has_not_crashed_its_consumer() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.push("a");
+    for round in 0..10 {
+        let message = engine.pop(pop("q")).remove(0);
+        assert_eq!(message.expired_leases, round.min(2));
+        set_expired_leases(&mut engine, &message, message.expired_leases + 1);
+        engine.ack(Ack { status: AckStatus::Retry, ..message.ack() });
+    }
 }

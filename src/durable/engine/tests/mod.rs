@@ -341,6 +341,7 @@ struct Message {
     partition_id: i64,
     offset: i64,
     attempt: u32,
+    expired_leases: u32,
     lease_id: Option<Uuid>,
     record: Record,
 }
@@ -360,6 +361,7 @@ impl Message {
             group: "g".into(),
             lease_id: self.lease_id.map(|id| id.to_string().into()),
             error: None,
+            default_retry_limit: None,
         }
     }
 
@@ -376,12 +378,13 @@ impl Message {
 fn messages(reply: Reply) -> Vec<Message> {
     let Reply::Popped(popped) = reply else { panic!("expected a pop, got {reply:?}") };
     let mut messages = Vec::new();
-    for PartitionClaim { partition_id, attempt, slices, .. } in popped.claims {
+    for PartitionClaim { partition_id, attempt, expired_leases, slices, .. } in popped.claims {
         for slice in slices {
             let message = |(offset, record)| Message {
                 partition_id,
                 offset,
                 attempt,
+                expired_leases,
                 lease_id: popped.lease_id,
                 record,
             };

@@ -93,6 +93,7 @@ fn inbox_leaves_room_for_other_tenants() {
         group: "g".into(),
         lease_id: None,
         error: Some("e".repeat(4 << 20).into()),
+        default_retry_limit: None,
     };
     // The slots limit small requests, and the memory limits large ones.
     for (acks, expected) in [(vec![], 2_048), (vec![ack], 31)] {
@@ -126,7 +127,7 @@ fn foreign_leases_take_one_read_and_stay_valid() {
     assert_eq!(engine.store.reads, 1);
 
     engine.tenant = OTHER;
-    let extend = Extend { lease_id: lease_id.to_string().into(), seconds: 1 };
+    let extend = Extend { lease_id: lease_id.to_string().into(), seconds: 1, ..Extend::default() };
     let reply = engine.call(Command::Extend(extend));
     assert!(matches!(reply, Ok(Reply::Extended(Extended { renewed: 1, .. }))));
 }

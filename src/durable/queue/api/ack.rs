@@ -6,10 +6,11 @@ use std::borrow::Cow;
 use bytes::BytesMut;
 use schemars::JsonSchema;
 use serde::de::MapAccess;
+use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::push::items;
-use super::validate::{group, partition_id, required};
+use super::validate::{group, integer, partition_id, required};
 use super::{put_index, schema};
 use crate::query::api::invalid_name;
 use crate::storage::replace_nul;
@@ -47,12 +48,22 @@ pub(crate) struct AckFields<'a> {
     group: Option<Option<Cow<'a, str>>>,
     lease_id: Option<Option<Cow<'a, str>>>,
     error: Option<Option<Cow<'a, str>>>,
+    /// The retry limit for this failure, unless the queue or a policy sets `retryLimit`.
+    #[schemars(with = "Option<u32>")]
+    default_retry_limit: Option<&'a RawValue>,
 }
 
 impl<'a> Fields<'a> for AckFields<'a> {
     const NAME: &'static str = "an ack";
-    const KEYS: &'static [&'static str] =
-        &["transactionId", "partitionId", "status", "consumerGroup", "leaseId", "error"];
+    const KEYS: &'static [&'static str] = &[
+        "transactionId",
+        "partitionId",
+        "status",
+        "consumerGroup",
+        "leaseId",
+        "error",
+        "defaultRetryLimit",
+    ];
 
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
         let name = Self::KEYS[key];
@@ -62,7 +73,8 @@ impl<'a> Fields<'a> for AckFields<'a> {
             2 => &mut self.status,
             3 => &mut self.group,
             4 => &mut self.lease_id,
-            _ => return store(&mut self.error, name, map.next_value_seed(LossyText(name))?),
+            5 => return store(&mut self.error, name, map.next_value_seed(LossyText(name))?),
+            _ => return store(&mut self.default_retry_limit, name, map.next_value()?),
         };
         store(slot, name, map.next_value_seed(NullableText(name))?)
     }
@@ -131,6 +143,15 @@ impl AckFields<'_> {
         let own_group = self.group.flatten();
         let group_text = own_group.or(default_group.map(Cow::Borrowed));
         let lease_id = self.lease_id.flatten().filter(|text| !text.is_empty());
+        let default_retry_limit =
+            self.default_retry_limit.filter(|raw| raw.get() != "null").map(|raw| {
+                let value = raw.get().parse().map_or(Value::Null, Value::Number);
+                integer(
+                    &field_path("defaultRetryLimit"),
+                    &value,
+                    0..=limits::DURABLE_RETRY_LIMIT_MAX,
+                )
+            });
         Ok(Ack {
             partition_id: partition_id(self.partition_id, || field_path("partitionId"))?,
             transaction_id: transaction_id.into(),
@@ -138,6 +159,7 @@ impl AckFields<'_> {
             group: group(group_text, || field_path("consumerGroup"))?,
             lease_id: lease_id.map(Into::into),
             error: self.error.flatten().map(|text| sanitize_error(&text)),
+            default_retry_limit: default_retry_limit.transpose()?,
         })
     }
 }
@@ -184,6 +206,9 @@ pub(crate) fn put_acked(out: &mut BytesMut, index: usize, outcome: &AckOutcome) 
     put_flag(out, outcome.noop);
     if let Some(skipped) = outcome.conflated {
         put_member(out, "conflated", skipped);
+    }
+    if let Some(window_ms) = outcome.retry_window_ms {
+        put_member(out, "retryWindowMs", window_ms);
     }
 }
 
@@ -244,6 +269,19 @@ mod tests {
         assert!(with("\\u0001").is_ok() && with("").is_ok());
         let err = with(&"x".repeat(513)).unwrap_err();
         assert_eq!(err.kind, ErrorKind::NameTooLong);
+    }
+
+    #[test]
+    fn default_retry_limit_is_a_bounded_number() {
+        let with = |text| ack_with(&format!(r#","defaultRetryLimit":{text}"#));
+        assert_eq!(
+            ["20", "null"].map(|it| with(it).unwrap().default_retry_limit),
+            [Some(20), None]
+        );
+        for text in ["-1", "1.5", "1000001", "1e999", "[]", "\"20\""] {
+            let message = with(text).unwrap_err().message;
+            assert!(message.contains("defaultRetryLimit must be a whole number"), "{message}");
+        }
     }
 
     fn batch(body: &str) -> Result<Vec<Ack>, ApiError> {

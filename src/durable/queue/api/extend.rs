@@ -1,5 +1,7 @@
 //! `POST /api/v1/lease/{leaseId}/extend`: extends a lease.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -9,7 +11,7 @@ use crate::types::{Command, Extend, Extended};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
-use queen_types::limits::DURABLE_SECONDS_MAX;
+use queen_types::limits::{DURABLE_SECONDS_MAX, POP_PARTITIONS_MAX};
 
 const DEFAULT_EXTENSION_S: u32 = 60;
 
@@ -18,6 +20,10 @@ struct ExtendBody {
     /// The new duration from now. Defaults to 60.
     #[schemars(with = "Option<u32>")]
     seconds: Option<Value>,
+    /// Sets the counts of expired leases, by partition id. A consumer raises one before it runs the
+    /// partition's first message alone, and sets it to 0 afterwards.
+    #[serde(rename = "expiredLeases")]
+    expired_leases: Option<BTreeMap<String, u16>>,
 }
 
 /// An unknown or malformed lease id gives 200 with `success: false`.
@@ -28,7 +34,15 @@ pub fn extend(request: &Request<'_>) -> Result<Command, ApiError> {
         None => DEFAULT_EXTENSION_S,
         Some(value) => validate::integer("seconds", value, 1..=DURABLE_SECONDS_MAX)?,
     };
-    Ok(Command::Extend(Extend { lease_id, seconds }))
+    let counts = body.expired_leases.unwrap_or_default();
+    if counts.len() > POP_PARTITIONS_MAX as usize {
+        let text = format!("expiredLeases must name at most {POP_PARTITIONS_MAX} partitions");
+        return Err(ApiError::bad_request(text));
+    }
+    // As in an ack, an id that is not a number matches no partition.
+    let counts =
+        counts.into_iter().filter_map(|(id, count)| Some((id.parse().ok()?, count.into())));
+    Ok(Command::Extend(Extend { lease_id, seconds, expired_leases: counts.collect() }))
 }
 
 /// The deadline appears three times because each SDK reads a different key.

@@ -270,6 +270,9 @@ fn put_claim(out: &mut BytesMut, popped: &Popped, claim: &PartitionClaim, is_fir
     }
     put_lease(&mut suffix, popped);
     put_member(&mut suffix, "deliveryAttempt", u64::from(claim.attempt));
+    if claim.expired_leases > 0 {
+        put_member(&mut suffix, "expiredLeases", u64::from(claim.expired_leases));
+    }
     put(&mut suffix, "}");
     for slice in &claim.slices {
         for (offset, record) in slice.records() {

@@ -95,6 +95,8 @@ pub(crate) struct DeliveredMessage {
     lease_id: String,
     consumer_group: String,
     delivery_attempt: u32,
+    /// The expired leases that count against the partition's first message. Absent if 0.
+    expired_leases: Option<u32>,
 }
 
 #[derive(JsonSchema)]
@@ -109,4 +111,6 @@ pub(crate) struct AckResult {
     noop: bool,
     /// Messages that a conflating group skipped.
     conflated: Option<u64>,
+    /// The sum of the pauses between a message's retries. Only for an ack with `defaultRetryLimit`.
+    retry_window_ms: Option<u64>,
 }

@@ -104,6 +104,7 @@ pub fn cycle(request: &Request<'_>) -> Result<Command, ApiError> {
                 group: cycle.group.clone().unwrap_or_default(),
                 lease_id: Some(lease.id.clone()),
                 error: None,
+                default_retry_limit: None,
             }));
         } else if !lease.release {
             let text = "a cycle that settles no message must release its lease, or a retry would be applied twice";

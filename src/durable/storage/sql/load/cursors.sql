@@ -17,6 +17,7 @@ CROSS JOIN LATERAL (
 ) AS g
 CROSS JOIN LATERAL (
   SELECT group_id, partition_id, committed, batch_end, lease_until_us, held_until_us, settled_us,
-    settled_count, retries, attempts, lease_id, isolated_end, delivered_us, acked_us, last_error, lease_s
+    settled_count, retries, attempts, lease_id, isolated_end, delivered_us, acked_us, last_error, lease_s,
+    expired_leases
   FROM queen.durable_cursor WHERE group_id = g.id AND partition_id = key.partition_id OFFSET 0
 ) AS c

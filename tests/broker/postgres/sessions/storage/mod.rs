@@ -244,6 +244,7 @@ const LEASED: CursorState = CursorState {
     lease_until_us: START_US * 2,
     retries: 2,
     attempts: 3,
+    expired_leases: 1,
     held_until_us: 9,
     settled_us: START_US,
     settled_count: 4,

@@ -16,7 +16,7 @@ import { StreamRequest } from "./streams.js";
 import { Job, commit, encodePush, encodeTimer, pushOptions, timerOptions } from "./transactions.js";
 import { DurableWorker, EphemeralWorker } from "./workers.js";
 
-export { ApplicationError, GapError, QueenError } from "./errors.js";
+export { ApplicationError, GapError, PermanentError, QueenError } from "./errors.js";
 export { Job, Transaction } from "./transactions.js";
 
 const DEFAULT_URL = "http://127.0.0.1:6632";
@@ -54,7 +54,7 @@ const SERVE_OPTIONS = {
   broadcast: BOOLEAN,
   abandonAfterMs: DURATION,
 };
-const WORK_OPTIONS = { concurrency: COUNT, group: STRING, signal: OBJECT };
+const WORK_OPTIONS = { concurrency: COUNT, group: STRING, timeoutMs: COUNT, signal: OBJECT };
 const SUBSCRIBE_OPTIONS = { ...START_OPTIONS, onGap: FUNCTION, withSubject: BOOLEAN };
 
 /** Returns the URLs and options of a client that has no URL in code. */

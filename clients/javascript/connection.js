@@ -1,6 +1,7 @@
 // Keeps a session open while the client has work for it, on whichever broker is available.
 
 import { QueenError, isRefusal } from "./errors.js";
+import { Isolation } from "./isolation.js";
 import { platform } from "./platform.js";
 import { Session } from "./session.js";
 import { Backoff, within } from "./timers.js";
@@ -73,6 +74,7 @@ export class Connection {
     this.#settings = { tenant: tenant || undefined, name, tls };
     this.#callbacks = callbacks;
     this.onRejected = onRejected;
+    this.isolation = new Isolation();
     if (typeof token !== "function") this.setToken(token);
     else this.#tokens = new TokenSource(token, (next) => this.setToken(next));
   }

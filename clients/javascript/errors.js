@@ -30,6 +30,10 @@ export class ApplicationError extends Error {
   }
 }
 
+export class PermanentError extends Error {
+  name = "PermanentError";
+}
+
 export const closedError = () => new QueenError("closed", "the client or service is closed");
 
 export const handlerError = (name, text, cause) =>

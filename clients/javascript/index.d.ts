@@ -152,7 +152,7 @@ export interface Subscription<T> extends AsyncIterableIterator<T> {
 }
 
 export interface PushOptions {
-  /** The jobs of one partition run one at a time, in order. Default: `Default`. */
+  /** The jobs of one partition run one at a time, in order. Default: one of 16,384, by a hash of `key`. */
   partition?: string;
   /** The idempotency key, within the partition and the queue's deduplication window. Default: a random one. */
   key?: string;
@@ -170,8 +170,16 @@ export type EphemeralMessage<T = unknown> = Fields & { id: string; payload: T; p
 export type GroupOptions = CallOptions & { group?: string };
 export type PopOptions = GroupOptions & { partition?: string; batch?: number; waitMs?: number; autoAck?: boolean };
 export type AckOptions = GroupOptions & { status?: "completed" | "failed" | "retry" };
-/** At most `concurrency` handlers run at once. Each `group` receives every message. `signal` closes the worker. */
-export type WorkOptions = { concurrency: number; group?: string; signal?: AbortSignal };
+export type WorkOptions = {
+  /** The most handlers that run at once. */
+  concurrency: number;
+  /** Each group receives every message. */
+  group?: string;
+  /** After this time, a job's `signal` is aborted, and the attempt fails once the handler has ended. Default: none. */
+  timeoutMs?: number;
+  /** Closes the worker. */
+  signal?: AbortSignal;
+};
 export type DurableWorkOptions = WorkOptions & { leaseMs?: number };
 /** `close` finishes the running jobs, and returns the others without spending a retry. */
 export type Worker = Service;
@@ -261,6 +269,9 @@ export class ApplicationError extends Error {
   readonly code: string;
   readonly data: unknown;
 }
+
+/** Thrown by a handler whose job can never succeed. A durable job is dead-lettered, and an ephemeral one dropped. */
+export class PermanentError extends Error {}
 
 /**
  * A client of one broker or cluster, which connects on demand.

@@ -7,6 +7,10 @@ import { randomId } from "./platform.js";
 
 const PUSH_OPTIONS = { partition: STRING, key: STRING, ttlMs: DURATION };
 const TIMER_OPTIONS = { ...PUSH_OPTIONS, delayMs: DURATION };
+// With this many, a job rarely waits for a failing one. A partition for each job would slow every failover.
+const HASHED_PARTITIONS = 16_384;
+const CRC32_POLYNOMIAL = 0xedb88320;
+const utf8 = new TextEncoder();
 
 /** Checks the types of the options, and returns those that are set. The broker checks their values. */
 function given(options, known) {
@@ -24,9 +28,21 @@ export function keyOptions(options) {
 
 export const encodeTtl = (ms) => ((ms ?? Infinity) === Infinity ? undefined : Math.ceil(ms));
 
+/** Keys are deduplicated per partition, so this CRC-32 must be the same in every library and release. */
+function hashedPartition(key) {
+  let crc = ~0;
+  for (const byte of utf8.encode(key)) {
+    crc ^= byte;
+    for (let bit = 0; bit < 8; bit++) crc = (crc >>> 1) ^ (crc & 1 ? CRC32_POLYNOMIAL : 0);
+  }
+  return `auto-${(~crc >>> 0) % HASHED_PARTITIONS}`;
+}
+
 export function encodePush({ queue, payload = null, partition, key, ttlMs }) {
   // The broker does not deduplicate an empty key.
-  return { queue, payload, partition, transactionId: key || randomId(), ttlMs: encodeTtl(ttlMs) };
+  key ||= randomId();
+  partition ??= hashedPartition(key);
+  return { queue, payload, partition, transactionId: key, ttlMs: encodeTtl(ttlMs) };
 }
 
 export function encodeKv({ op, namespace: ns, key, value = null, ttlMs, operation }) {
@@ -40,7 +56,8 @@ export function encodeKv({ op, namespace: ns, key, value = null, ttlMs, operatio
 
 export function encodeTimer({ op, queue, payload = null, key: timerKey, delayMs, partition, ttlMs }) {
   if (op === "cancelTimer") return { op: "cancel", queue, timerKey };
-  const bytes = new TextEncoder().encode(toJson(payload));
+  partition ??= hashedPartition(timerKey);
+  const bytes = utf8.encode(toJson(payload));
   const base64 = btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
   return { op, queue, timerKey, delayMs, partition, ttlMs: encodeTtl(ttlMs), txn: randomId(), payload: base64 };
 }

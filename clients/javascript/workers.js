@@ -1,6 +1,7 @@
 // Runs a handler for each job of a queue. docs/reference/jobs.md has the rules.
+// A *failure* is the fields of a negative ack.
 
-import { ApplicationError, QueenError, closedError, handlerError } from "./errors.js";
+import { ApplicationError, PermanentError, QueenError, closedError } from "./errors.js";
 import { isOutage, segment } from "./http.js";
 import { checkReceived } from "./payloads.js";
 import { platform } from "./platform.js";
@@ -17,6 +18,16 @@ const RELEASE_TIMEOUT_MS = 1000;
 const BATCH_TIME_MAX_MS = 1000;
 // After more failed jobs in a row, pops are delayed, so that a broken worker leaves the jobs to others.
 const FAILURES_WITHOUT_DELAY = 3;
+// A job whose retries last this long survives a broken worker, so its failure delays no pop.
+const LONG_RETRY_WINDOW_MS = 500_000;
+// About nine minutes of retries, for a queue that sets no limit.
+const RETRY_LIMIT = 20;
+// A job with this many expired leases may be crashing its workers, and runs alone.
+const SUSPECT_EXPIRED_LEASES = 2;
+// A cancelled handler that still runs after this time is reported.
+const CANCEL_TIMEOUT_MS = 1000;
+// A longer `setTimeout` would fire at once.
+const TIMER_MAX_MS = 2 ** 31 - 1;
 const ERROR_LENGTH_MAX = 1000;
 const RETRY = { status: "retry" };
 
@@ -28,6 +39,13 @@ function isTemporary(error) {
 /** During an outage, a long poll gets 429. With 503, the broker has no database. */
 const delaysStart = (error) =>
   isTemporary(error) && error.status !== 401 && !(error.status === 503 && error.code === "durable_unavailable");
+
+/** Suppresses the error with which a broker of 0.5.0 rejects a newer field. */
+function unlessUnsupported(error) {
+  if (error.status !== 400) throw error;
+}
+
+const describeJob = ({ key, partition, attempt }) => `job "${key}" (partition "${partition}", attempt ${attempt})`;
 
 /** Subclasses define `popTarget(slots)`, `dispatch(messages)` and `release(message)`. */
 class Worker {
@@ -46,6 +64,7 @@ class Worker {
 
   constructor(connection, queue, handler, options, http) {
     Object.assign(this, { connection, http, queue, handler, options: { ...options }, fields: { queue } });
+    this.isolation = connection.isolation;
     nameHandler(this);
   }
 
@@ -83,6 +102,7 @@ class Worker {
       if (this.slots.size >= this.options.concurrency) await new Promise((resolve) => (this.#onSlotFreed = resolve));
       const excessFailures = this.failures - FAILURES_WITHOUT_DELAY;
       if (excessFailures > 0) await sleep(backoffMs(excessFailures), [this.#pops.signal]);
+      await this.isolation.waitForSuspects(this.#pops.signal);
       if (!this.isStopping) this.dispatch(await this.#pop(POLL_MS, () => !this.isStopping));
     }
   }
@@ -121,16 +141,25 @@ class Worker {
     return slot.freed;
   }
 
-  /** Returns the fields of a negative ack, unless the handler succeeds. `isInHandlerOf` looks for this name. */
-  runQueenHandler = async (job) => {
+  /**
+   * Returns the job's failure, if any. It waits even for a cancelled handler, which thus cannot overlap
+   * the job's next attempt. `isInHandlerOf` looks for this name.
+   */
+  runQueenHandler = async (job, controller) => {
+    const stopTimers = this.#startTimers(job, controller);
     try {
+      job.signal.throwIfAborted();
       checkReceived(job.payload);
       const result = await platform.isolate(() => this.handler.call(undefined, job));
-      if (result instanceof ApplicationError) throw result;
+      job.signal.throwIfAborted();
+      if (result instanceof ApplicationError || result instanceof PermanentError) throw result;
       if (isStream(result)) throw new TypeError("the handler of a job must not be a generator");
+      stopTimers();
     } catch (error) {
-      if (job.signal.aborted) return RETRY;
-      if (!(error instanceof QueenError && error.read && isTemporary(error))) return this.recordFailure(error);
+      stopTimers();
+      const { aborted, reason } = job.signal;
+      if (aborted) return reason.code === "timeout" ? this.reportFailure(job, reason) : RETRY;
+      if (!(error instanceof QueenError && error.read && isTemporary(error))) return this.reportFailure(job, error);
       // A failed `kv.get` is no fault of the job, which is released once keys can be read again.
       const isRepeated = (next) => isTemporary(next) && !this.isStopping;
       await this.send("POST", "/api/v1/kv", { body: [{ op: "get", ...error.read }], isRepeated }).catch(() => {});
@@ -138,12 +167,35 @@ class Worker {
     }
   };
 
-  /** Returns the fields of its ack, with the text in a form that the broker can store. */
-  recordFailure(cause) {
-    this.failures++;
+  /** Cancels a handler at its timeout, and reports one that then does not end. Returns a function that stops this. */
+  #startTimers(job, controller) {
+    const { timeoutMs } = this.options;
+    const onTimeout = () => controller.abort(new QueenError("timeout", `the handler timed out after ${timeoutMs} ms`));
+    const onNotStopped = () => {
+      const { code, message } = job.signal.reason;
+      this.report(code, `${message}, but ${describeJob(job)} has not stopped; it keeps its slot until it does`);
+      // A suspect might otherwise wait for ever.
+      this.isolation.leave(job);
+    };
+    let timer = timeoutMs && setTimeout(onTimeout, Math.min(timeoutMs, TIMER_MAX_MS));
+    const onAbort = () => {
+      clearTimeout(timer);
+      timer = setTimeout(onNotStopped, this.#isClosed ? 0 : CANCEL_TIMEOUT_MS);
+    };
+    job.signal.addEventListener("abort", onAbort);
+    return () => {
+      clearTimeout(timer);
+      job.signal.removeEventListener("abort", onAbort);
+    };
+  }
+
+  /** Returns the failure, with its text in a form that the broker can store. */
+  reportFailure(job, cause) {
     const text = cause instanceof QueenError ? `${cause.code}: ${cause.message}` : describe(cause) || "no message";
-    this.connection.report(handlerError(this.queue, text, cause));
-    return { status: "failed", error: text.slice(0, ERROR_LENGTH_MAX).replace(/\0|\p{Surrogate}/gu, "?") };
+    const message = `"${this.queue}": ${describeJob(job)} failed with ${cause?.constructor?.name}: ${text}`;
+    this.connection.report(new QueenError("handler_error", message, { cause }));
+    const status = cause instanceof PermanentError ? "dlq" : "failed";
+    return { status, error: text.slice(0, ERROR_LENGTH_MAX).replace(/\0|\p{Surrogate}/gu, "?") };
   }
 
   report(code, text) {
@@ -158,13 +210,19 @@ export class EphemeralWorker extends Worker {
   }
 
   dispatch(messages) {
-    for (const message of messages) this.occupy(message, ({ controller }) => this.#runJob(message, controller.signal));
+    for (const message of messages) this.occupy(message, ({ controller }) => this.#runJob(message, controller));
   }
 
-  async #runJob({ payload, partition, id, attempts }, signal) {
-    const failure = await this.runQueenHandler({ payload, partition, key: id, attempt: attempts, signal });
-    if (!failure) this.failures = 0;
-    if (!signal.aborted) await this.release({ id, attempts }, failure ? "failed" : "completed");
+  async #runJob({ payload, partition, id, attempts }, controller) {
+    const job = { payload, partition, key: id, attempt: attempts, signal: controller.signal };
+    const mayStart = await this.isolation.enter(job, () => this.isStopping);
+    const failure = mayStart ? await this.runQueenHandler(job, controller) : RETRY;
+    this.isolation.leave(job);
+    this.failures = failure ? this.failures + 1 : 0;
+    // Without dead letters, only completing a job ends its retries.
+    const status = failure && failure.status !== "dlq" ? "failed" : "completed";
+    // `close` releases the jobs that it cancels.
+    if (job.signal.reason?.code !== "closed") await this.release({ id, attempts }, status);
   }
 
   async release({ id, attempts }, status = "failed") {
@@ -199,13 +257,19 @@ export class DurableWorker extends Worker {
   }
 
   /** Returns a message and the rest of its batch to the queue, by default without spending a retry. */
-  async release(message, fields = RETRY) {
+  async release(message, failure = RETRY) {
     // This worker's last pop would receive them again.
     if (this.isStopping) await this.popping;
-    const ack = { ...toAck(message), ...fields };
+    const ack = { ...toAck(message), ...failure };
     // The broker counts a message that is returned on its own towards `maxDeliveries`.
-    const acknowledgments = fields === RETRY ? [ack, ack] : [ack];
-    await this.send("POST", "/api/v1/ack/batch", { body: { acknowledgments, consumerGroup: this.options.group } });
+    if (failure === RETRY) return this.#ack(ack, ack);
+    const results = await this.#ack({ ...ack, defaultRetryLimit: RETRY_LIMIT }).catch(unlessUnsupported);
+    const [{ retryWindowMs = 0 }] = results ?? (await this.#ack(ack));
+    this.failures = retryWindowMs < LONG_RETRY_WINDOW_MS ? this.failures + 1 : 0;
+  }
+
+  #ack(...acknowledgments) {
+    return this.send("POST", "/api/v1/ack/batch", { body: { acknowledgments, consumerGroup: this.options.group } });
   }
 
   /** Only the broker knows when a lease is lost, because leases can outlast an outage. */
@@ -226,14 +290,10 @@ export class DurableWorker extends Worker {
       if (this.isStopping || !continues) return this.release(message);
       const { data, partition, transactionId: key, producerSub: subject } = message;
       // The broker counts the deliveries of only the first.
-      const attempt = message === messages[0] ? message.deliveryAttempt : 1;
+      const { deliveryAttempt: attempt = 1, expiredLeases = 0 } = message === messages[0] ? message : {};
       const job = new Job(data, { partition, key, attempt, subject, signal: slot.controller.signal });
-      const failure = await this.runQueenHandler(job);
-      Object.freeze(job.writes);
-      if (job.signal.aborted) {
-        this.#reportLostLease(key);
-        return this.release(message);
-      }
+      const failure = await this.#attempt(job, slot, expiredLeases).finally(() => this.isolation.leave(job));
+      if (job.signal.reason?.code === "cancelled") this.#reportLostLease(key);
       if (failure) return this.release(message, failure);
       try {
         const isAcked = await this.#commit(job.writes, message);
@@ -241,9 +301,30 @@ export class DurableWorker extends Worker {
         continues = isAcked && !job.signal.aborted && performance.now() < deadline;
       } catch (error) {
         // A temporary error ends a commit only when the worker closes.
-        return this.release(message, isTemporary(error) || job.signal.aborted ? RETRY : this.recordFailure(error));
+        return this.release(message, isTemporary(error) || job.signal.aborted ? RETRY : this.reportFailure(job, error));
       }
     }
+  }
+
+  /** Returns the job's failure, if any. A suspect runs alone. Meanwhile, other jobs are left to other clients. */
+  async #attempt(job, { message, controller }, expiredLeases) {
+    const isSuspect = expiredLeases >= SUSPECT_EXPIRED_LEASES;
+    if (isSuspect) this.report("worker_lost", `${describeJob(job)} must run alone: its lease has expired repeatedly`);
+    const givesUp = () => !isSuspect || this.isStopping || job.signal.aborted;
+    if (!(await this.isolation.enter(job, givesUp, isSuspect))) return RETRY;
+    // A crash cannot be reported afterwards, so it is counted in advance.
+    if (isSuspect && !(await this.#setExpiredLeases(message, expiredLeases + 1))) return RETRY;
+    const failure = await this.runQueenHandler(job, controller);
+    Object.freeze(job.writes);
+    if (isSuspect) await this.#setExpiredLeases(message, 0);
+    return failure;
+  }
+
+  /** Returns false if the lease is lost. */
+  async #setExpiredLeases({ leaseId, partitionId }, count) {
+    const body = { seconds: this.#leaseSeconds, expiredLeases: { [partitionId]: count } };
+    const response = await this.send("POST", `/api/v1/lease/${leaseId}/extend`, { body }).catch(unlessUnsupported);
+    return response?.success ?? true;
   }
 
   /** Returns false if the ack is rejected. Throws if the writes are. */

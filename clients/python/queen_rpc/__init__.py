@@ -27,6 +27,7 @@ from ._protocol import (
     WAIT,
     ApplicationError,
     GapError,
+    PermanentError,
     QueenError,
     clamp,
 )
@@ -51,6 +52,7 @@ __all__ = [
     "MemberEvent",
     "MemberWatch",
     "Message",
+    "PermanentError",
     "QueenError",
     "Reply",
     "RequestContext",

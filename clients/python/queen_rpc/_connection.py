@@ -12,6 +12,7 @@ from weakref import WeakSet
 
 from ._calls import Caller, Publish, current_request
 from ._http import Http
+from ._isolation import Isolation
 from ._protocol import QueenError, fail, is_user_limit, log
 from ._session import Session
 from ._timers import Backoff, wait_while
@@ -62,6 +63,7 @@ class Connection:
         self.tokens = settings.get_token and TokenSource(settings.get_token, set_token)
 
         self.http = Http(self)
+        self.isolation = Isolation()
         self.caller = Caller(self)
         self.outbox = OrderedDict()  # An ordered set of the calls that wait for a session.
         # An ordered set. An Event removes its waiters in linear time only if they leave in order.

@@ -79,6 +79,10 @@ class ApplicationError(Exception):
         return f"{self.code}: {self.message}"
 
 
+class PermanentError(Exception):
+    """Raised by a handler whose job can never succeed. A durable job is dead-lettered, and an ephemeral one dropped."""
+
+
 def error_of(frame):
     """Converts a `result` or `ended` frame."""
     return QueenError(frame["code"], frame["error"], frame["status"])

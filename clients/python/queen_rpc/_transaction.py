@@ -5,11 +5,14 @@ from dataclasses import KW_ONLY, dataclass
 from math import ceil, inf
 from typing import Any, Generic, TypeVar
 from uuid import uuid4
+from zlib import crc32
 
 from ._http import API, Request, milliseconds, present
 from ._protocol import QueenError, decode, encode
 
 Payload = TypeVar("Payload")
+# With this many, a job rarely waits for a failing one. A partition for each job would slow every failover.
+HASHED_PARTITIONS = 16_384
 
 
 class Transaction:
@@ -89,7 +92,7 @@ class Delivery(Generic[Payload]):
     subject: str | None = None
     """The subject of a durable producer's token, which the broker has verified."""
     cancelled: bool = False
-    """Whether the lease is lost, or `close` has timed out. A blocking handler should then return."""
+    """Whether the lease is lost, or the handler or `close` has timed out. A blocking handler should then return."""
 
 
 class EphemeralJob(Delivery[Payload]):
@@ -104,10 +107,18 @@ class Job(Delivery[Payload], Transaction):
         Transaction.__init__(self)
 
 
+def choose_partition(partition, key):
+    """Keys are deduplicated per partition, so the hash must be the same in every library and release."""
+    if partition is None:
+        return f"auto-{crc32(str(key).encode()) % HASHED_PARTITIONS}"
+    return partition
+
+
 def push_item(queue, payload, partition=None, key=None, ttl=None):
-    # The broker does not deduplicate an empty key.
-    item = {"queue": queue, "payload": payload, "transactionId": uuid4().hex if key in (None, "") else key}
-    return item | present(partition=partition, ttlMs=milliseconds(ttl))
+    if key in (None, ""):  # The broker does not deduplicate an empty key.
+        key = uuid4().hex
+    item = {"queue": queue, "payload": payload, "transactionId": key}
+    return item | present(partition=choose_partition(partition, key), ttlMs=milliseconds(ttl))
 
 
 def put_operation(op, namespace, key, value, ttl=None):
@@ -118,7 +129,7 @@ def put_operation(op, namespace, key, value, ttl=None):
 def schedule_operation(queue, payload, key, delay, partition=None, ttl=None):
     timer = {"op": "schedule", "queue": queue, "timerKey": key, "delayMs": milliseconds(delay)}
     message = {"txn": uuid4().hex, "payload": b64encode(encode(payload)).decode()}
-    return timer | message | present(partition=partition, ttlMs=milliseconds(ttl))
+    return timer | message | present(partition=choose_partition(partition, key), ttlMs=milliseconds(ttl))
 
 
 class Commit(Request):

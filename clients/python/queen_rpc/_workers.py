@@ -1,12 +1,12 @@
 """Runs a handler for each message of a queue.
 
 A *batch* is a list of messages that run in order in one slot: those that a pop has taken from one
-durable partition, or a single ephemeral message.
+durable partition, or a single ephemeral message. A *failure* is the fields of a negative ack.
 """
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from inspect import isawaitable, iscoroutinefunction
 from itertools import groupby
@@ -16,7 +16,7 @@ from time import monotonic
 from ._handler import JobHandler, call_in_thread, check_concurrency
 from ._http import API, OUTAGE_CODES, Request, present, segment
 from ._members import CLOSE_TIMEOUT_S, Consumer
-from ._protocol import ApplicationError, QueenError, clamp, fail, log
+from ._protocol import ApplicationError, PermanentError, QueenError, clamp, fail, log
 from ._service import describe, ends_process
 from ._streams import GENERATOR_TYPES
 from ._timers import backoff_s, wait_while
@@ -33,10 +33,20 @@ RELEASE_TIMEOUT_S = 1
 BATCH_TIME_MAX_S = 1
 # After more failed jobs in a row, pops are delayed, so that a broken worker leaves the jobs to others.
 FAILURES_WITHOUT_DELAY = 3
+# A job whose retries last this long survives a broken worker, so its failure delays no pop.
+LONG_RETRY_WINDOW_MS = 500_000
+# About nine minutes of retries, for a queue that sets no limit.
+RETRY_LIMIT = 20
+# A job with this many expired leases may be crashing its workers, and runs alone.
+SUSPECT_EXPIRED_LEASES = 2
+# A cancelled handler that still runs after this time is reported.
+CANCEL_TIMEOUT_S = 1
 ERROR_CHARACTERS_MAX = 1000
+RETRY = {"status": "retry"}
 BLOCKED_WRITE_CODES = "kv_quota_exceeded", "timers_quota_exceeded", "kv_disabled", "timers_disabled"
 LEASE_LOST = "%r: lost the lease of job %s; nothing was committed"
 OUTCOME_UNKNOWN = "%r: outcome_unknown: job %s was either committed or will run again"
+NOT_STOPPED = "%r: the handler of %s was cancelled but has not stopped; it keeps its slot until it does"
 
 current_job = ContextVar("current_job", default=None)
 
@@ -47,9 +57,23 @@ def is_temporary(error):
     return error.status in (401, 429, 503) or error.code in OUTAGE_CODES + BLOCKED_WRITE_CODES
 
 
+@contextmanager
+def unless_unsupported():
+    """Suppresses the error with which a broker of 0.5.0 rejects a newer field."""
+    try:
+        yield
+    except QueenError as error:
+        if error.status != 400:
+            raise
+
+
 def ephemeral_acks(queue, messages, group, status):
     acks = [{"id": message["id"], "attempts": message["attempts"], "status": status} for message in messages]
     return present(queue=queue, acks=acks, group=group)
+
+
+def describe_job(job):
+    return f"job {job.key!r} (partition {job.partition!r}, attempt {job.attempt})"
 
 
 class Worker(Consumer):
@@ -57,14 +81,18 @@ class Worker(Consumer):
 
     # A subclass provides `_pop_request(slots, wait)` and `_dispatch(messages)`.
 
-    def __init__(self, connection, queue, handler, concurrency, group, blocking):
+    def __init__(self, connection, queue, handler, concurrency, group, blocking, timeout):
         check_concurrency(concurrency)
+        if timeout is not None and not timeout > 0:
+            raise ValueError("timeout must be a positive number of seconds")
         if blocking and iscoroutinefunction(handler):
             raise TypeError("a blocking handler must be a plain function")
         super().__init__(connection)
         self._queue = queue
         self._group = group
         self._concurrency = int(concurrency)
+        self._timeout = timeout
+        self._isolation = connection.isolation
         self._handler = JobHandler(handler)
         self._threads = ThreadPoolExecutor(concurrency, "queen_rpc") if blocking else None
         self._batches = set()  # Their tasks.
@@ -97,10 +125,12 @@ class Worker(Consumer):
                 self._started.set_result(None)
             if response and response["messages"]:
                 self._dispatch(response["messages"])
+                await asyncio.sleep(0)  # Lets the new batches register their suspects.
             while len(self._batches) >= self._concurrency:
                 await asyncio.wait(self._batches, return_when=asyncio.FIRST_COMPLETED)
             if self._failures > FAILURES_WITHOUT_DELAY:
                 await asyncio.sleep(backoff_s(self._failures - FAILURES_WITHOUT_DELAY))
+            await self._isolation.wait_for_suspects()
             self._pop = self._pop_request(self._concurrency - len(self._batches), POLL_S)
 
     def _should_repeat_pop(self, error):
@@ -146,20 +176,36 @@ class Worker(Consumer):
         return task
 
     async def _handle(self, job, *interruptions):
-        """Returns the text of the handler's error, or None. Cancels the job if one of the futures ends first."""
+        """Returns the job's failure, or None. Cancels the job at its timeout, or if one of the futures ends first."""
         self._running.add(job)
         task = asyncio.create_task(self._call_handler(job))
-        await asyncio.wait([task, self._abandoned, *interruptions], return_when=asyncio.FIRST_COMPLETED)
+        ends = [task, self._abandoned, *interruptions]
+        ended, _ = await asyncio.wait(ends, timeout=self._timeout, return_when=asyncio.FIRST_COMPLETED)
+        if job.cancelled or self._abandoned.done():
+            failure = RETRY
+        elif task.done():
+            failure = task.result()
+        elif ended:
+            log.warning(LEASE_LOST, self._queue, job.key)
+            failure = RETRY
+        else:
+            failure = self._report_failure(job, TimeoutError(f"the handler timed out after {self._timeout:g} s"))
         if not task.done():
-            if not self._abandoned.done():
-                log.warning(LEASE_LOST, self._queue, job.key)
-            job.cancelled = True
-            if not self._threads:
-                task.cancel()
-            # The handler keeps its slot until it ends.
-            await asyncio.wait([task, self._abandoned], return_when=asyncio.FIRST_COMPLETED)
+            await self._cancel(job, task)
         self._running.remove(job)
-        return None if job.cancelled else task.result()
+        return failure
+
+    async def _cancel(self, job, task):
+        """Waits until the handler has ended, so that it cannot overlap the job's next attempt."""
+        job.cancelled = True
+        if not self._threads:
+            task.cancel()
+        ends = [task, self._abandoned]
+        ended, _ = await asyncio.wait(ends, timeout=CANCEL_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
+        if not ended:
+            log.error(NOT_STOPPED, self._queue, describe_job(job))
+            self._isolation.leave(job)  # A suspect might otherwise wait for ever.
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
 
     async def _call_handler(self, job):
         current_job.set(job)
@@ -169,7 +215,7 @@ class Worker(Consumer):
                 result = await result
             if type(result) in GENERATOR_TYPES:
                 raise TypeError("the handler of a job must not be a generator")
-            if isinstance(result, ApplicationError):
+            if isinstance(result, (ApplicationError, PermanentError)):
                 raise result
         except BaseException as error:
             if isinstance(error, GeneratorExit) or ends_process(error):
@@ -179,7 +225,7 @@ class Worker(Consumer):
                 with suppress(QueenError):
                     await self._send(error._read, lambda error: is_temporary(error) and not self._closing)
             if not job.cancelled:
-                return self._record_failure(error)
+                return self._report_failure(job, error)
         finally:
             job._is_closed = True
 
@@ -195,11 +241,12 @@ class Worker(Consumer):
                 self._stop(monotonic() + CLOSE_TIMEOUT_S)
             raise
 
-    def _record_failure(self, error):
-        """Returns the error's text, in a form that the broker can store."""
-        self._failures += 1
-        log.error("the handler of %r failed", self._queue, exc_info=error)
-        return describe(error)[:ERROR_CHARACTERS_MAX].replace("\0", "?").encode(errors="replace").decode()
+    def _report_failure(self, job, error):
+        """Logs the error. Returns the failure, with its text in a form that the broker can store."""
+        text = describe(error)[:ERROR_CHARACTERS_MAX].replace("\0", "?").encode(errors="replace").decode()
+        kind = type(error).__name__
+        log.error("%r: %s failed with %s: %s", self._queue, describe_job(job), kind, text, exc_info=error)
+        return {"status": "dlq" if isinstance(error, PermanentError) else "failed", "error": text}
 
     def _on_stopping(self):
         self._connection.loop.call_later(LAST_POP_S, self._task.cancel)
@@ -229,10 +276,14 @@ class EphemeralWorker(Worker):
     async def _run_job(self, message):
         job = EphemeralJob(message["payload"], partition=message["partition"], key=message["id"])
         job.attempt = message["attempts"]
-        failure = await self._handle(job)
-        status = "failed" if failure or job.cancelled else "completed"
-        if status == "completed":
-            self._failures = 0
+        try:
+            may_start = await self._isolation.enter(job, lambda: self._closing)
+            failure = await self._handle(job) if may_start else RETRY
+        finally:
+            self._isolation.leave(job)
+        self._failures = self._failures + 1 if failure else 0
+        # Without dead letters, only completing a job ends its retries.
+        status = "failed" if failure and failure["status"] != "dlq" else "completed"
         body = ephemeral_acks(self._queue, [message], self._group, status)
         request = Request("POST", f"{API}/ephemeral/ack", body, is_idempotent=True)
         [result] = (await self._send(request))["results"]
@@ -241,11 +292,11 @@ class EphemeralWorker(Worker):
 
 
 class DurableWorker(Worker):
-    def __init__(self, connection, queue, handler, concurrency, group, blocking, lease):
+    def __init__(self, connection, queue, handler, concurrency, group, blocking, timeout, lease):
         if not 0 < lease < inf:
             raise ValueError("lease must be a positive number of seconds")
         self._lease_s = ceil(lease)
-        super().__init__(connection, queue, handler, concurrency, group, blocking)
+        super().__init__(connection, queue, handler, concurrency, group, blocking, timeout)
 
     def _pop_request(self, slots, wait):
         query = {"consumerGroup": self._group, "subscriptionMode": "all", "leaseSeconds": self._lease_s}
@@ -260,27 +311,34 @@ class DurableWorker(Worker):
 
     async def _keep_lease(self, lease_id):
         """Returns when the lease is lost. Only the broker knows that, because leases can outlast an outage."""
-        path = f"{API}/lease/{lease_id}/extend"
         is_held = True
         with suppress(QueenError):  # The client is closing.
             while is_held:
                 await asyncio.sleep(self._lease_s / 3)
-                request = Request("POST", path, {"seconds": self._lease_s}, is_idempotent=True)
-                is_held = (await self._send(request, lambda _: True))["success"]
+                is_held = await self._extend(lease_id, lambda _: True)
+
+    async def _extend(self, lease_id, should_repeat=is_temporary, **fields):
+        """Returns whether the lease is still held."""
+        body = {"seconds": self._lease_s, **fields}
+        request = Request("POST", f"{API}/lease/{lease_id}/extend", body, is_idempotent=True)
+        return (await self._send(request, should_repeat))["success"]
 
     async def _run_batch(self, messages, lease):
-        deadline, is_acked = inf, True
+        deadline, is_acked = monotonic() + BATCH_TIME_MAX_S, True
         for message in messages:
             ack = {name: message[name] for name in ("transactionId", "partitionId", "leaseId", "consumerGroup")}
             if self._closing or lease.done() or not is_acked or monotonic() > deadline:
                 return await self._release(ack)
             job = Job(message["data"], partition=message["partition"], key=ack["transactionId"])
             job.subject = message.get("producerSub")
+            expired_leases = 0
             if message is messages[0]:  # The broker counts the deliveries of only this one.
-                job.attempt = message["deliveryAttempt"]
-                deadline = monotonic() + BATCH_TIME_MAX_S
-            failure = await self._handle(job, lease)
-            if job.cancelled:
+                job.attempt, expired_leases = message["deliveryAttempt"], message.get("expiredLeases", 0)
+            try:
+                failure = await self._attempt(job, ack, lease, expired_leases)
+            finally:
+                self._isolation.leave(job)
+            if failure is RETRY:
                 return await self._release(ack)
             if not failure:
                 try:
@@ -289,9 +347,38 @@ class DurableWorker(Worker):
                 except Exception as error:
                     if isinstance(error, QueenError) and is_temporary(error):  # The worker is closing.
                         return await self._release(ack)
-                    failure = self._record_failure(error)
+                    failure = self._report_failure(job, error)
             if failure:  # This also releases the rest of the batch.
-                return await self._ack([ack | {"status": "failed", "error": failure}])
+                return await self._fail(ack | failure)
+
+    async def _attempt(self, job, ack, lease, expired_leases):
+        """Like `_handle`, but a suspect runs alone. Meanwhile, other jobs are left to other clients."""
+        is_suspect = expired_leases >= SUSPECT_EXPIRED_LEASES
+        if is_suspect:
+            log.warning("%r: %s must run alone: its lease has expired repeatedly", self._queue, describe_job(job))
+        if not await self._isolation.enter(job, lambda: not is_suspect or self._closing or lease.done(), is_suspect):
+            return RETRY
+        if not is_suspect:
+            return await self._handle(job, lease)
+        # A crash cannot be reported afterwards, so it is counted in advance.
+        if not await self._set_expired_leases(ack, expired_leases + 1):
+            return RETRY
+        failure = await self._handle(job, lease)
+        await self._set_expired_leases(ack, 0)
+        return failure
+
+    async def _set_expired_leases(self, ack, count):
+        with unless_unsupported():
+            return await self._extend(ack["leaseId"], expiredLeases={ack["partitionId"]: count})
+        return True
+
+    async def _fail(self, ack):
+        result = None
+        with unless_unsupported():
+            [result] = await self._ack([ack | {"defaultRetryLimit": RETRY_LIMIT}])
+        if not result:
+            [result] = await self._ack([ack])
+        self._failures = self._failures + 1 if result.get("retryWindowMs", 0) < LONG_RETRY_WINDOW_MS else 0
 
     async def _commit(self, writes, ack):
         """Returns False if the ack is rejected. Raises an error if the writes are."""
@@ -309,8 +396,8 @@ class DurableWorker(Worker):
         if self._closing:  # This worker's last pop would receive them again.
             await asyncio.wait([self._task])
         # The broker counts a message that is returned on its own towards `maxDeliveries`.
-        await self._ack([ack | {"status": "retry"}] * 2)
+        await self._ack([ack | RETRY] * 2)
 
     async def _ack(self, acks):
         body = present(acknowledgments=acks, consumerGroup=self._group)
-        await self._send(Request("POST", f"{API}/ack/batch", body, is_idempotent=True))
+        return await self._send(Request("POST", f"{API}/ack/batch", body, is_idempotent=True))

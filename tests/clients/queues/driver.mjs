@@ -2,7 +2,7 @@
 
 import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
-import { Client, Job, QueenError, Transaction } from "../../../clients/javascript/index.js";
+import { Client, Job, PermanentError, QueenError, Transaction } from "../../../clients/javascript/index.js";
 
 const DURATIONS = ["ttl", "delay", "lease", "timeout", "wait"];
 const outcomes = [];
@@ -39,7 +39,7 @@ async function handler(job) {
   job.signal.addEventListener("abort", () => emit({ cancelled: id }));
   const { writes, error } = await new Promise((resolve) => outcomes.push(resolve));
   write(job, writes);
-  if (error) throw new Error(error);
+  if (error) throw error === "permanent" ? new PermanentError(error) : new Error(error);
 }
 
 async function execute(method, args, options) {

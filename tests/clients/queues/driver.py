@@ -15,7 +15,7 @@ from operator import attrgetter
 
 # The library imports this during its first request, which can then time out on a busy machine.
 import aiohttp  # noqa: F401
-from queen_rpc import Client, Job, QueenError, SyncClient, Transaction
+from queen_rpc import Client, Job, PermanentError, QueenError, SyncClient, Transaction
 
 IS_SYNC = sys.argv[1] == "threads"
 output_lock = threading.Lock()
@@ -50,7 +50,7 @@ def start(job):
 def finish(job, outcome):
     write(job, outcome["writes"])
     if outcome["error"]:
-        raise RuntimeError(outcome["error"])
+        raise (PermanentError if outcome["error"] == "permanent" else RuntimeError)(outcome["error"])
 
 
 async def handler(job):

@@ -23,6 +23,6 @@ client.work(NAME, add, concurrency=2)
 @async_unsafe
 def application(environment, start_response):
     key = environment["QUERY_STRING"]
-    pushed = client.push(NAME, int(key), key=key, timeout=60)
+    pushed = client.push(NAME, int(key), partition="sum", key=key, timeout=60)
     start_response("200 OK", [])
     return [json.dumps({"pid": os.getpid(), "key": pushed["transaction_id"]}).encode()]

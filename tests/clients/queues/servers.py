@@ -130,8 +130,11 @@ class Broker:
     def push(self, queue, *payloads, partition="Default"):
         self.api("POST", "push", {"items": [{"queue": queue, "partition": partition, "payload": p} for p in payloads]})
 
-    def stored(self, queue, partition="Default"):
-        """Returns the payloads in a partition, including consumed ones."""
+    def stored(self, queue, partition=None):
+        """Returns the payloads in one partition or in all, including consumed ones."""
+        if partition is None:
+            partitions = self.request("GET", f"/api/v1/resources/queues/{queue}/depth")[1].get("partitions", [])
+            return [payload for each in partitions for payload in self.stored(queue, each["partition"])]
         entry, payloads = {"queue": queue, "partition": partition, "offset": 0}, []
         while page := self.api("POST", "fetch", {"entries": [entry]})["entries"][0]["records"]:
             payloads += [record["payload"] for record in page]
@@ -184,6 +187,8 @@ class Proxy(socketserver.ThreadingTCPServer):
         self.blocked = None
         # Requests that match wait until this is reset.
         self.held = None
+        # These names are changed in requests, so that the broker rejects them as an older one does.
+        self.unknown_fields = ()
         self.pending_loss = None
         threading.Thread(target=self.serve_forever, args=[0.02]).start()
 
@@ -219,6 +224,8 @@ class Proxy(socketserver.ThreadingTCPServer):
                     return
                 while (held := self.held) and re.search(held, request):
                     time.sleep(0.1)
+            for field in self.unknown_fields if source is client else ():
+                data = data.replace(field, field[::-1])
             if source is broker and (loss := self.pending_loss) and re.search(loss[0], request) and loss[1] in data:
                 self.pending_loss = None
                 return

@@ -148,7 +148,7 @@ def test_safe_operations_are_repeated_after_a_lost_response(client, broker, prox
     assert client.commit(Writes().once(name, "marker", ttl=3600).push(name, 3).put(name, "key", 4, ttl=3600)) is True
     proxy.lose_response("/kv")
     assert client.kv.get(name, "key") == 4
-    assert broker.stored(name) == [1, 2, 2, 3]
+    assert sorted(broker.stored(name)) == [1, 2, 2, 3]
 
 
 def test_other_operations_have_an_unknown_outcome_after_a_lost_response(client, proxy, name):

@@ -43,7 +43,7 @@ def test_annotation_validates_payloads(client, broker, queue, name):
     client.ephemeral.work(name, ephemeral, concurrency=1)
     eventually(lambda: len(orders) == 2)
     assert orders == [order, order]
-    [letter] = broker.dead_letters(queue)
+    [letter] = eventually(lambda: broker.dead_letters(queue))
     assert letter["errorMessage"].startswith("invalid payload: due: ")
     assert "secret" not in letter["errorMessage"]
 
@@ -179,7 +179,7 @@ def test_program_pushes_and_exits_without_warnings(broker, name, program):
     env = os.environ | {"QUEEN_URL": broker.url, "no_proxy": "*"}
     result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=2 * LONG)
     assert (result.returncode, result.stderr) == (0, "")
-    assert len(broker.api("GET", f"pop/queue/{name}")["messages"]) == 2
+    assert broker.stored(name) == [1, 1]
 
 
 def test_exit_without_close_spends_no_retry(broker, queue):

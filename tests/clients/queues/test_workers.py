@@ -40,12 +40,13 @@ def killed(server):
 
 
 def step(name, value):
-    return Writes().push(name, value).put(name, "key", value, ttl=3600).schedule(name, value, key="timer", delay=3600)
+    writes = Writes().push(name, value, partition="steps").put(name, "key", value, ttl=3600)
+    return writes.schedule(name, value, key="timer", delay=3600)
 
 
 def effects(broker, name):
     """Returns the results of `step`."""
-    return broker.stored(name), broker.value(name, "key"), broker.has_timer(name, "timer")
+    return broker.stored(name, "steps"), broker.value(name, "key"), broker.has_timer(name, "timer")
 
 
 def assert_completed(broker, queue):

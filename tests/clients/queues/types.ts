@@ -1,6 +1,6 @@
 // tests/lint.sh compiles this against the declarations of the JavaScript library. It is not run.
 
-import { Client, type EphemeralJob, Job, Transaction } from "../../../clients/javascript/index.js";
+import { Client, type EphemeralJob, Job, PermanentError, Transaction } from "../../../clients/javascript/index.js";
 
 type Order = { total: number };
 
@@ -8,12 +8,13 @@ const client = new Client();
 
 async function pay(job: Job<Order>) {
   const order = await client.kv.get<Order>("orders", job.partition, { signal: job.signal });
+  if (job.payload.total < 0) throw new PermanentError("the total is negative");
   job.once("paid", job.key, { ttlMs: Infinity });
   job.put("orders", job.partition, { total: (order?.total ?? 0) + job.payload.total }, { ttlMs: 1000 });
   job.schedule("reminders", null, { key: job.partition, delayMs: 1000 });
 }
 
-const worker = await client.work("payments", pay, { concurrency: 8, leaseMs: 5000 });
+const worker = await client.work("payments", pay, { concurrency: 8, leaseMs: 5000, timeoutMs: 60_000 });
 await worker.close({ timeoutMs: 1000 });
 
 const job = new Job({ total: 1 }, { partition: "ada" });

@@ -1,0 +1,33 @@
+// Lets a job run alone among the workers of one client, so that a crash shows which job has caused it.
+
+import { sleep } from "./timers.js";
+
+// Jobs wait here only after repeated crashes, so polling costs little.
+const POLL_INTERVAL_MS = 20;
+
+/** A *suspect* is a job that must run alone. Suspects start in order, and before any other job. */
+export class Isolation {
+  /** Those that wait or run. */
+  suspects = new Set();
+  #running = new Set();
+
+  /** Returns true once the job may start, or false once `givesUp()`. Call `leave` in either case. */
+  async enter(job, givesUp, isSuspect = false) {
+    if (isSuspect) this.suspects.add(job);
+    while (this.suspects.size && (this.#running.size || job !== this.suspects.values().next().value)) {
+      await sleep(POLL_INTERVAL_MS);
+      if (givesUp()) return false;
+    }
+    this.#running.add(job);
+    return true;
+  }
+
+  leave(job) {
+    this.#running.delete(job);
+    this.suspects.delete(job);
+  }
+
+  async waitForSuspects(signal) {
+    while (this.suspects.size) await sleep(POLL_INTERVAL_MS, [signal]);
+  }
+}

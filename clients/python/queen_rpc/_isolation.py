@@ -1,0 +1,33 @@
+"""Lets a job run alone among the workers of one client, so that a crash shows which job has caused it."""
+
+import asyncio
+
+# Jobs wait here only after repeated crashes, so polling costs little.
+POLL_INTERVAL_S = 0.02
+
+
+class Isolation:
+    """A *suspect* is a job that must run alone. Suspects start in order, and before any other job."""
+
+    def __init__(self):
+        self.suspects = {}  # An ordered set of those that wait or run.
+        self.running = set()
+
+    async def enter(self, job, gives_up, is_suspect=False):
+        """Returns True once the job may start, or False once `gives_up()`. Call `leave` in either case."""
+        if is_suspect:
+            self.suspects[job] = None
+        while self.suspects and (self.running or job is not next(iter(self.suspects))):
+            await asyncio.sleep(POLL_INTERVAL_S)
+            if gives_up():
+                return False
+        self.running.add(job)
+        return True
+
+    def leave(self, job):
+        self.running.discard(job)
+        self.suspects.pop(job, None)
+
+    async def wait_for_suspects(self):
+        while self.suspects:
+            await asyncio.sleep(POLL_INTERVAL_S)

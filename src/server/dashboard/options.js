@@ -23,7 +23,11 @@ const DURABLE_FIELDS = {
   ],
   Delivery: [
     seconds("leaseTime", "Lease", { empty: "Default: 5 min", min: 1 }),
-    count("retryLimit", "Retries after a failure", { empty: "Default: 3", max: 1_000_000 }),
+    count("retryLimit", "Retries after a failure", {
+      empty: "Default: 3 or 20",
+      max: 1_000_000,
+      hint: "An unset limit is reported as 3, but queen-rpc workers then retry 20 times.",
+    }),
     milliseconds("retryDelay", "Pause after a failure", {
       empty: "Growing, or 1 s",
       max: MILLISECONDS.days,

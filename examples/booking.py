@@ -62,8 +62,8 @@ async def simulate_customers():
 
 async def main():
     async with client:
-        await client.work(BOOKINGS, handle, concurrency=8)
-        await client.work(EMAILS, send_email, concurrency=8)
+        await client.work(BOOKINGS, handle, concurrency=8, timeout=60)
+        await client.work(EMAILS, send_email, concurrency=8, timeout=60)
         # A real worker awaits only `run`, which ends at SIGTERM or Ctrl-C.
         await next(asyncio.as_completed([client.run(), simulate_customers()], timeout=60))
 

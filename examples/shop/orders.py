@@ -48,8 +48,8 @@ async def notify(job):
 
 
 async def main():
-    await client.work("orders", handle, concurrency=8)
-    await client.work("notifications", notify, concurrency=8)
+    await client.work("orders", handle, concurrency=8, timeout=60)
+    await client.work("notifications", notify, concurrency=8, timeout=60)
     await client.run()
 
 

@@ -13,8 +13,9 @@ import orjson
 
 CALL_KINDS = ["call", "large", "stream", "cancel"]
 QUEUE_KINDS = ["inbox", "rooms", "presence", "caches", "visitors", "unread"]
-JOB_KINDS = ["pushed", "leased", "worked", "popped", "acked", "retry"]
-OTHER_KINDS = ["ran", "broken", "hung", "publish", "message", "gap"]
+EVENT_KINDS = ["event push", "event pop"]
+JOB_KINDS = ["pushed", "leased", "worked", "acked", "retry", "step", "attempt"]
+OTHER_KINDS = ["ran", "broken", "hung", "publish", "message", "gap", "gaps_rejected", "event"]
 NOT_RUN = {"no_responders", "service_overloaded", "unavailable"}
 MAY_HAVE_RUN = {"worker_lost", "timeout", "outcome_unknown"}
 AFTER_MOVE = ("no reply", "not delivered", "disconnected", "503")
@@ -75,8 +76,12 @@ class Checker:
         self.owed_gaps = {}  # Client and topic -> the message after a loss, and its time.
         self.pushed, self.popped, self.worked = {}, {}, {}  # Series -> highest N.
         self.acked = {}  # Series -> highest N, and the time of its ack.
+        self.steps = []  # The keys of the accepted jobs of queues.py and queues.mjs.
+        self.events = set()  # Client and id, for each message of an ephemeral subscriber.
+        self.missing = collections.defaultdict(dict)  # Client and queue -> id -> when it was overtaken.
+        self.is_upgraded = False  # Whether all brokers run the new release.
         self.handlers = {kind: functools.partial(self.on_call, kind) for kind in CALL_KINDS}
-        self.handlers |= {kind: functools.partial(self.on_queue, kind) for kind in QUEUE_KINDS}
+        self.handlers |= {kind: functools.partial(self.on_queue, kind) for kind in QUEUE_KINDS + EVENT_KINDS}
         for kind in JOB_KINDS + OTHER_KINDS:
             self.handlers[kind] = getattr(self, f"on_{kind}")
 
@@ -198,6 +203,33 @@ class Checker:
         self.totals["gap", language(client)] += 1
         self.gaps[client, topic] += 1
         self.owed_gaps.pop((client, topic), None)
+        self.missing.pop((client, topic), None)
+
+    def on_gaps_rejected(self, client, queue):
+        """Release 0.5.0 reports no gaps, so only a move explains a loss before the next messages."""
+        self.totals["gaps rejected", language(client)] += 1
+        if self.is_upgraded:
+            self.violation(f"an upgraded cluster rejected the gaps=true of {client}")
+        if self.now < self.moved_at + RECOVERY_S:
+            self.on_gap(client, queue)
+
+    def on_event(self, client, queue, id):
+        """A stopping broker requeues the messages of the pops that it has relayed, so those can be late."""
+        self.succeed(client, "event", queue)
+        if (client, id) in self.events:
+            self.violation(f"{client} received {id} twice")
+        self.events.add((client, id))
+        series, n = split(id)
+        gaps, missing = self.gaps[client, queue], self.missing[client, queue]
+        last, earlier_gaps = self.received[series].get(client, (n - 1, gaps))
+        if n > last:
+            self.received[series][client] = n, gaps
+        if gaps == earlier_gaps:
+            missing |= {f"{series}/{skipped}": self.now for skipped in range(last + 1, n)}
+        missing.pop(id, None)
+        for lost in [lost for lost, at in missing.items() if self.now - at > RECOVERY_S]:
+            del missing[lost]
+            self.violation(f"{client} received neither {lost} nor a gap")
 
     def on_message(self, client, topic, id):
         self.succeed(client, "message", topic)
@@ -266,12 +298,6 @@ class Checker:
             self.violation(f"{client} ran {id} out of order, after {highest}")
         self.worked[series] = max(n, highest)
 
-    def on_popped(self, client, tenant, ids, is_intact, started_at):
-        """The client of release 0.4.0 has no handler, and consumes all jobs that it pops."""
-        self.on_leased(client, tenant, ids, is_intact, started_at)
-        for id in ids:
-            self.on_worked(client, id, is_intact)
-
     def on_acked(self, client, ids, at):
         self.totals["acked", language(client)] += len(ids)
         for series, n in map(split, ids):
@@ -282,6 +308,19 @@ class Checker:
         self.errors["durable", f"{status} {code}" if status else code, "retried"] += 1
         if status not in [None, 429, 503]:
             self.violation(f"{client} received {status} {code}")
+
+    def on_step(self, client, lane, key):
+        self.succeed(client, "step", lane)
+        self.steps.append(key)
+
+    def on_attempt(self, client, key, partition, fails):
+        self.succeed(client, "attempt: failed" if fails else "attempt: ok", 0)
+        self.totals[f"attempts in {partition.rstrip('0123456789')}, by producer", language(key)] += 1
+
+    def check_steps(self, read_counter):
+        for key in self.steps:
+            if (commits := read_counter(key)) != 1:
+                self.violation(f"job {key} was committed {commits} times")
 
     def unconsumed_jobs(self):
         return sum(max(0, n - self.worked.get(series, -1)) for series, n in self.pushed.items())

@@ -7,7 +7,7 @@
 #
 #   --broker       broker executable (default: build it in release mode)
 #   --minutes      duration of the load (default: 30)
-#   --clients      the number of clients of each kind (default: 2)
+#   --clients      the number of clients of each kind (default: 2; an upgrade has one per release)
 #   --port         the first of the brokers' three ports (default: 31000)
 #   --old-broker   instead of the faults, makes a rolling upgrade from this executable, and goes back
 #   --old-sources  the source tree with the libraries of that release (default: this one)

@@ -15,7 +15,7 @@ import time
 import urllib.request
 from pathlib import Path
 
-from checker import QUEUE_KINDS, Checker
+from checker import QUEUE_KINDS, RECOVERY_S, Checker
 from network import Loopback, RoutedNetwork
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -53,9 +53,12 @@ BROKER_ENV = {
 }
 # One lane of each kind. The checker learns of the others when they first succeed.
 LIBRARY_LANES = [(kind, 0) for kind in ["handler", "call", "large", "stream", "publish", "message"]]
+STEP_LANES = [(kind, 0) for kind in ["step", "attempt: failed", "attempt: ok"]]
 OTHER_LANES = {
     "http": [("pushed", 0), ("popped", 0)],
     "patterns": [(kind, 0) for kind in ["broken", "hung", "cancel", *QUEUE_KINDS]],
+    "python_queues": [*STEP_LANES, ("event", "events.0")],
+    "javascript_queues": STEP_LANES,
 }
 
 Sample = collections.namedtuple("Sample", "at_s rss_mib descriptors")
@@ -63,8 +66,6 @@ Sample = collections.namedtuple("Sample", "at_s rss_mib descriptors")
 
 class Soak:
     """The generator methods are concurrent activities. Each yields the seconds until its next step."""
-
-    other_lanes = OTHER_LANES
 
     def __init__(self, options, network):
         self.options, self.dir, self.network = options, options.dir, network
@@ -135,7 +136,7 @@ class Soak:
         return name
 
     def start_watched_client(self, language):
-        lanes = self.other_lanes.get(language, LIBRARY_LANES)
+        lanes = OTHER_LANES.get(language.removeprefix("old_"), LIBRARY_LANES)
         self.checker.progress[self.start_client(language)] = dict.fromkeys(lanes, time.monotonic())
 
     def wait_for_exit(self, name, process):
@@ -313,6 +314,10 @@ class Soak:
         while not self.checker.has_progressed_since(start):
             yield 0.2
 
+    def read_counter(self, key):
+        body = json.dumps([{"op": "get", "ns": "steps", "key": key}]).encode()
+        return json.loads(self.request(0, "/api/v1/kv", body))["results"][0].get("value") or 0
+
     def stop_all(self):
         yield from self.wait_for_progress()
         yield from self.stop_clients(list(self.clients))
@@ -324,6 +329,7 @@ class Soak:
         if count := self.checker.unconsumed_jobs():
             self.violation(f"{count} acknowledged jobs were never consumed")
         yield from self.stop_clients(["drain"])
+        self.checker.check_steps(self.read_counter)
         metrics = self.request(0, "/metrics/prometheus").decode()
         for kind, count in re.findall(r'queen_ephemeral_abandoned_total\{kind="(\w+)"\} (\d+)', metrics):
             self.checker.totals[f"abandoned {kind}s removed", "broker 0"] = int(count)
@@ -370,10 +376,14 @@ class Soak:
 
 
 class RollingUpgrade(Soak):
-    """Upgrades the brokers and then the libraries, and goes back. Nothing is killed, so no call may fail."""
+    """Upgrades the brokers and goes back, with clients of both releases. Nothing is killed, so no call may fail."""
 
-    # The client of release 0.4.0 has only these patterns.
-    other_lanes = OTHER_LANES | {"patterns": [(kind, 0) for kind in ["broken", "hung", "cancel", "inbox"]]}
+    def client_commands(self, sources, rust_client):
+        commands = super().client_commands(sources, rust_client)
+        for language, script in [("python", "queues.py"), ("javascript", "queues.mjs")]:
+            *interpreter, _ = commands[language]
+            commands[f"{language}_queues"] = [*interpreter, ROOT / "tests/soak" / script, sources]
+        return commands
 
     def roll_brokers(self, executable):
         self.executable = executable
@@ -385,7 +395,8 @@ class RollingUpgrade(Soak):
             yield from self.start_broker(index)
             self.checker.moved_at = time.monotonic()
             yield from self.wait_for_listings()
-            yield 2
+            # After this time, the move no longer explains an error or a loss.
+            yield RECOVERY_S
             yield from self.wait_for_progress()
 
     def wait_for_listings(self):
@@ -398,24 +409,22 @@ class RollingUpgrade(Soak):
                 yield 0.2
             yield 0
 
-    def roll_clients(self, commands):
-        self.say("replace the clients")
-        self.commands, previous = commands, list(self.clients)
-        for language in commands:
-            self.start_watched_client(language)
+    def stay_upgraded(self):
+        self.checker.is_upgraded = True
+        yield 2 * RECOVERY_S
         yield from self.wait_for_progress()
-        yield from self.stop_clients(previous)
+        self.checker.is_upgraded = False
 
     def run(self):
-        options, new_clients = self.options, self.commands
+        options = self.options
         old_clients = self.client_commands(options.old_sources, options.old_rust_client)
-        self.executable, self.commands = options.old_broker, old_clients
+        self.commands |= {f"old_{language}": command for language, command in old_clients.items()}
+        self.executable = options.old_broker
         for step in [
             self.start_all(clients_per_language=1),
             self.wait_for_progress(),
             self.roll_brokers(options.broker),
-            self.roll_clients(new_clients),
-            self.roll_clients(old_clients),
+            self.stay_upgraded(),
             self.roll_brokers(options.old_broker),
             self.stop_all(),
         ]:

@@ -77,8 +77,13 @@ fn overload_is_reported_by_code() {
     let service = "bench request -c 1 --services 1 --workers 2 --slots 1";
     // A call that gets a slot keeps it until it times out.
     let load = "--handler-delay 1h --timeout 2s -d 500ms --rate 100";
-    let output = Shell::at(&broker).run(&[(&format!("{service} {load} --json"), 1, "errors")]);
-    let row: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();
+    let mut row = Value::Null;
+    // A call is shed only in its last 100 ms, so all time out if the broker is not scheduled then.
+    eventually("a run has calls that are shed", || {
+        let output = Shell::at(&broker).run(&[(&format!("{service} {load} --json"), 1, "errors")]);
+        row = serde_json::from_str(output.lines().next().unwrap()).unwrap();
+        row["outcomes"]["service_overloaded"].is_u64()
+    });
     let shed = row["outcomes"]["service_overloaded"].as_u64().unwrap();
     let timeouts = row["errors"].as_u64().unwrap() - shed;
     assert_eq!(row["outcomes"], json!({"ok": 0, "service_overloaded": shed, "timeout": timeouts}));

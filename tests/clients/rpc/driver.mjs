@@ -46,7 +46,10 @@ async function handle(queue, data, context) {
   if (data === "reject") throw new ApplicationError("sold_out", "no tea", { left: 0 });
   if (data === "deadline") return context.deadline - Date.now();
   if (data === "nan") return NaN;
-  if (data === "block") await released;
+  if (data === "block") {
+    events.push("blocked");
+    await released;
+  }
   if (data === "close") await consumers[queue].close();
   if (data?.job !== undefined) {
     events.push(`job ${data.job}`);

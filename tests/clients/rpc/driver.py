@@ -83,6 +83,7 @@ class Driver:
             case "reject":
                 raise ApplicationError("sold_out", "no tea", {"left": 0})
             case "block":
+                events.append("blocked")
                 await self.released.wait()
             case "hang":
                 events.append("started")

@@ -98,11 +98,14 @@ async function signalBusyWorker(client, queue, signal) {
   await until(() => worker.output);
   const reply = client.request(queue, 1, LONG).catch(({ code }) => code);
   await until(() => worker.output.includes("started"));
+  const signalledAt = performance.now();
+  // On a busy machine, the repeated signal can be late enough to count as a second interrupt.
+  const wasLate = worker.exited.then(([code]) => code === 130 && performance.now() - signalledAt >= 500);
   worker.child.kill(signal);
   await until(() => worker.output.includes("draining"));
   worker.child.kill(signal);
   await sleep(600);
-  return { worker, reply };
+  return { worker, reply, wasLate };
 }
 
 /** Serves `queue` with handlers that run until they are cancelled or released. Returns them by payload. */
@@ -244,9 +247,13 @@ const checks = {
 
   async runDrainsAtASignalAndRestoresTheListeners(client, queue) {
     for (const signal of ["SIGTERM", "SIGINT"]) {
-      const { worker, reply } = await signalBusyWorker(client, queue, signal);
-      worker.child.kill("SIGTERM");
-      worker.child.stdin.end("release");
+      let worker, reply, wasLate;
+      do {
+        await reply; // The broker must have removed the previous worker.
+        ({ worker, reply, wasLate } = await signalBusyWorker(client, queue, signal));
+        worker.child.kill("SIGTERM");
+        worker.child.stdin.on("error", () => {}).end("release");
+      } while (await wasLate);
       assert.equal(await reply, "finished");
       assert.deepEqual(await worker.exited, [0, null]);
       assert.equal(worker.output, "0\nstarted\ndraining\n0\n");

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import contextvars
 import functools
 import hmac
@@ -69,6 +70,11 @@ assert (signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)) == (s
 @pytest.mark.parametrize("kind", ["async", "sync"])
 @pytest.mark.parametrize("signals", [[signal.SIGTERM], [signal.SIGINT], [signal.SIGINT, signal.SIGINT]])
 def test_run_drains_at_a_signal_and_ends_only_at_a_second_interrupt(client, queen_url, kind, signals):
+    eventually(lambda: check_signals(client, queen_url, kind, signals))
+
+
+def check_signals(client, queen_url, kind, signals):
+    """Returns False if the repeated signal was late enough to count as a second interrupt."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
     command = [sys.executable, "-Wignore", "-c", WORKER, kind]
     with ThreadPoolExecutor() as threads, subprocess.Popen(command, env=environment(queen_url), **pipes) as worker:
@@ -77,11 +83,14 @@ def test_run_drains_at_a_signal_and_ends_only_at_a_second_interrupt(client, quee
             worker.stdout.readline()
             worker.stdin.write(b"\n")
             assert worker.stdout.readline() == b"ended\n"  # A forked process still ends at SIGTERM.
+            signalled_at = time.monotonic()
             worker.send_signal(signals[0])
             time.sleep(0.01)  # Signals that are pending together would arrive as one.
             worker.send_signal(signals[0])  # As a launcher does.
             eventually(lambda: not client.members("q"))
-            time.sleep(0.6)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                assert worker.wait(0.6) == -signal.SIGINT and time.monotonic() - signalled_at >= 0.5
+                return False
             worker.terminate()
             if signals[1:]:
                 worker.send_signal(signals[1])
@@ -89,6 +98,7 @@ def test_run_drains_at_a_signal_and_ends_only_at_a_second_interrupt(client, quee
             else:
                 worker.stdin.write(b"done\n")
                 assert (reply.result(), worker.wait(LONG)) == ("done\n", 0)
+            return True
         finally:
             worker.kill()
 

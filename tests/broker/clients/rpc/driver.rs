@@ -230,7 +230,7 @@ impl Drop for Driver {
     }
 }
 
-/// Connection changes, the progress of "hang" and "stubborn", started jobs, and log entries.
+/// Connection changes, the progress of handlers that wait, started jobs, and log entries.
 #[derive(Clone, Default)]
 struct Events(Arc<std::sync::Mutex<Vec<String>>>);
 
@@ -554,7 +554,10 @@ impl RustDriver {
             Some("panic") => panic!("as requested"),
             // An encoded payload cannot hold NaN, so `values` tests a typed handler.
             Some("nan") => return Err("not a number".into()),
-            Some("block") => drop(self.blocked.acquire().await),
+            Some("block") => {
+                self.events.record("blocked");
+                drop(self.blocked.acquire().await);
+            }
             Some("hang") => {
                 self.events.record("started");
                 let _cancellation = RecordCancellation(&self.events);

@@ -194,10 +194,18 @@ fn slow_handlers_use_only_their_own_slots_and_finish_on_close() {
         for number in 0..20 {
             assert_eq!(client.call(request(queue, number)), number);
         }
-        let second = client.start_all([request(queue, "block"), request(queue, "excess")])[0];
+        let second = client.start(request(queue, "block"));
+        wait_for_events(client, "blocked", 2);
+        client.start(request(queue, "excess"));
         wait_for_backlog(queue, 1);
-        let tags = client.start_all(["close", "release"].map(|op| command(op, &queue.name, ())));
-        client.outcome(tags[0]).unwrap();
+        let closing = client.start(command("close", &queue.name, ()));
+        // A reply that reached the broker before `unserve` would free a slot for the waiting call.
+        eventually_within(DEADLINE, "the worker has left", || {
+            client.run("countMembers", &queue.name, ()) == 0
+        });
+        assert!(!client.has_finished(closing));
+        client.run("release", "", ());
+        client.outcome(closing).unwrap();
         assert_eq!([client.wait(first), client.wait(second)], ["block"; 2]);
         assert_eq!(echo(queue), "excess");
     });

@@ -60,8 +60,9 @@ async fn run_drains_at_the_first_signal_and_exits_only_at_a_second_interrupt() {
     fs::write(&token_file, &token).unwrap();
     let options = Options { token: Some(token.clone()), ..Options::default() };
     let client = Client::new(&[broker.url()], options).unwrap();
-    for (first, is_impatient) in [(Signal::TERM, false), (Signal::INT, false), (Signal::INT, true)]
-    {
+    let mut cases = vec![(Signal::INT, true), (Signal::INT, false), (Signal::TERM, false)];
+    let deadline = Instant::now() + DEADLINE;
+    while let Some((first, is_impatient)) = cases.pop() {
         let [outer, inner] = ["outer", "inner"].map(unique);
         let (sender, mut calls) = mpsc::unbounded_channel();
         let handler = move |()| {
@@ -78,23 +79,31 @@ async fn run_drains_at_the_first_signal_and_exits_only_at_a_second_interrupt() {
         }
         let mut worker = Tail(worker.env("QUEEN_TEST_WORKER_OF", &outer).spawn().unwrap());
         let options = RequestOptions { wait_for_responder: true, ..DEADLINE.into() };
+        let mut is_late = false;
         let stop = async {
             let caller = calls.recv().await.unwrap();
+            let signalled_at = Instant::now();
             signal(worker.0.id(), first);
             // As a launcher does. Signals that are pending together would arrive as one.
             sleep(Duration::from_millis(10)).await;
-            signal(worker.0.id(), first);
+            signal_and_settle(worker.0.id(), first);
+            is_late = signalled_at.elapsed() >= Duration::from_millis(500);
             while !client.members(&outer).await.unwrap().is_empty() {}
             sleep(Duration::from_millis(600)).await;
             signal_and_settle(worker.0.id(), Signal::TERM);
             if is_impatient {
                 signal(worker.0.id(), Signal::INT);
             } else {
-                caller.send(7).unwrap();
+                let _ = caller.send(7);
             }
             worker.0.wait().unwrap().success()
         };
         let outcome = tokio::join!(client.request::<u32>(&outer, &inner, options), stop);
+        // On a busy machine, the repeated signal can be late enough to count as a second interrupt.
+        if is_late && !is_impatient && !outcome.1 && Instant::now() < deadline {
+            cases.push((first, is_impatient));
+            continue;
+        }
         assert_eq!(
             outcome,
             if is_impatient { (Err(Error::WorkerLost), false) } else { (Ok(7), true) }

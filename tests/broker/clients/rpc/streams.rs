@@ -136,7 +136,12 @@ fn stream_that_is_cut_short_ends_in_an_error() {
         let plan = json!({"count": 1, "then": "hang"});
         let killed = caller.start(stream(queue, plan.clone()).label("pause"));
         wait_for_events(caller, "paused", 1);
-        assert_eq!(caller.call(stream(queue, plan).timeout_ms(1_000))["error"], "timeout");
+        // On a busy machine, a call can time out before it starts.
+        eventually_within(DEADLINE, "a stream times out after its first part", || {
+            let outcome = caller.call(stream(queue, plan.clone()).timeout_ms(1_000));
+            assert!(outcome["error"].is_string(), "{outcome}");
+            outcome == parts(1, 0, Some("timeout"))
+        });
         wait_for_events(&mut worker, "ended", 1);
         drop(worker);
         caller.run("release", "", ());

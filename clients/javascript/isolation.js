@@ -10,6 +10,8 @@ export class Isolation {
   /** Those that wait or run. */
   suspects = new Set();
   #running = new Set();
+  /** Of the suspects whose handler has not ended. */
+  #crashCounts = new Map();
 
   /** Returns true once the job may start, or false once `givesUp()`. Call `leave` in either case. */
   async enter(job, givesUp, isSuspect = false) {
@@ -22,7 +24,20 @@ export class Isolation {
     return true;
   }
 
+  /** Returns the count that a suspect should have if the process crashes while it runs. */
+  countCrash(job, expiredLeases) {
+    // A suspect that ignores its timeout is the likelier cause, so it must reach the limit first.
+    const isTied = [...this.#crashCounts.values()].includes(expiredLeases + 1);
+    this.#crashCounts.set(job, isTied ? expiredLeases : expiredLeases + 1);
+    return this.#crashCounts.get(job);
+  }
+
   leave(job) {
+    this.#crashCounts.delete(job);
+    this.stopWaitingFor(job);
+  }
+
+  stopWaitingFor(job) {
     this.#running.delete(job);
     this.suspects.delete(job);
   }

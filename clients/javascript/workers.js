@@ -89,7 +89,9 @@ class Worker {
     if (this.slots.size) this.report("closed", `close timed out; unfinished jobs: ${this.slots.size}`);
     this.#isClosed = true;
     for (const { controller } of this.slots) controller.abort(closedError());
-    await within(RELEASE_TIMEOUT_MS, Promise.allSettled([...this.slots].map(({ message }) => this.release(message))));
+    // A handler that ignores its timeout keeps its lease, which gives the process time to exit.
+    const cancelled = [...this.slots].filter(({ controller }) => controller.signal.reason.code !== "timeout");
+    await within(RELEASE_TIMEOUT_MS, Promise.allSettled(cancelled.map(({ message }) => this.release(message))));
     for (const slot of this.slots) slot.free();
   }
 
@@ -174,8 +176,7 @@ class Worker {
     const onNotStopped = () => {
       const { code, message } = job.signal.reason;
       this.report(code, `${message}, but ${describeJob(job)} has not stopped; it keeps its slot until it does`);
-      // A suspect might otherwise wait for ever.
-      this.isolation.leave(job);
+      this.isolation.stopWaitingFor(job);
     };
     let timer = timeoutMs && setTimeout(onTimeout, Math.min(timeoutMs, TIMER_MAX_MS));
     const onAbort = () => {
@@ -310,10 +311,11 @@ export class DurableWorker extends Worker {
   async #attempt(job, { message, controller }, expiredLeases) {
     const isSuspect = expiredLeases >= SUSPECT_EXPIRED_LEASES;
     if (isSuspect) this.report("worker_lost", `${describeJob(job)} must run alone: its lease has expired repeatedly`);
-    const givesUp = () => !isSuspect || this.isStopping || job.signal.aborted;
+    else if (this.isolation.suspects.size) return RETRY;
+    const givesUp = () => this.isStopping || job.signal.aborted;
     if (!(await this.isolation.enter(job, givesUp, isSuspect))) return RETRY;
     // A crash cannot be reported afterwards, so it is counted in advance.
-    if (isSuspect && !(await this.#setExpiredLeases(message, expiredLeases + 1))) return RETRY;
+    if (isSuspect && !(await this.#setExpiredLeases(message, this.isolation.countCrash(job, expiredLeases)))) return RETRY;
     const failure = await this.runQueenHandler(job, controller);
     Object.freeze(job.writes);
     if (isSuspect) await this.#setExpiredLeases(message, 0);

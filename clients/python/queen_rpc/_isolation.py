@@ -12,6 +12,7 @@ class Isolation:
     def __init__(self):
         self.suspects = {}  # An ordered set of those that wait or run.
         self.running = set()
+        self.crash_counts = {}  # Of the suspects whose handler has not ended.
 
     async def enter(self, job, gives_up, is_suspect=False):
         """Returns True once the job may start, or False once `gives_up()`. Call `leave` in either case."""
@@ -24,7 +25,18 @@ class Isolation:
         self.running.add(job)
         return True
 
+    def count_crash(self, job, expired_leases):
+        """Returns the count that a suspect should have if the process crashes while it runs."""
+        # A suspect that ignores its timeout is the likelier cause, so it must reach the limit first.
+        is_tied = expired_leases + 1 in self.crash_counts.values()
+        self.crash_counts[job] = expired_leases if is_tied else expired_leases + 1
+        return self.crash_counts[job]
+
     def leave(self, job):
+        self.crash_counts.pop(job, None)
+        self.stop_waiting_for(job)
+
+    def stop_waiting_for(self, job):
         self.running.discard(job)
         self.suspects.pop(job, None)
 

@@ -193,6 +193,8 @@ class Worker(Consumer):
         if not task.done():
             await self._cancel(job, task)
         self._running.remove(job)
+        if failure is not RETRY and not task.done():  # Its lease gives the process time to exit.
+            raise QueenError("closed", f"the handler of {describe_job(job)} has not stopped")
         return failure
 
     async def _cancel(self, job, task):
@@ -204,7 +206,7 @@ class Worker(Consumer):
         ended, _ = await asyncio.wait(ends, timeout=CANCEL_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
         if not ended:
             log.error(NOT_STOPPED, self._queue, describe_job(job))
-            self._isolation.leave(job)  # A suspect might otherwise wait for ever.
+            self._isolation.stop_waiting_for(job)
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
 
     async def _call_handler(self, job):
@@ -356,12 +358,14 @@ class DurableWorker(Worker):
         is_suspect = expired_leases >= SUSPECT_EXPIRED_LEASES
         if is_suspect:
             log.warning("%r: %s must run alone: its lease has expired repeatedly", self._queue, describe_job(job))
-        if not await self._isolation.enter(job, lambda: not is_suspect or self._closing or lease.done(), is_suspect):
+        elif self._isolation.suspects:
+            return RETRY
+        if not await self._isolation.enter(job, lambda: self._closing or lease.done(), is_suspect):
             return RETRY
         if not is_suspect:
             return await self._handle(job, lease)
         # A crash cannot be reported afterwards, so it is counted in advance.
-        if not await self._set_expired_leases(ack, expired_leases + 1):
+        if not await self._set_expired_leases(ack, self._isolation.count_crash(job, expired_leases)):
             return RETRY
         failure = await self._handle(job, lease)
         await self._set_expired_leases(ack, 0)

@@ -146,6 +146,24 @@ def test_timed_out_handler_keeps_its_slot_and_lease_until_it_ends(client, broker
     assert effects(broker, name) == ([], None, False)
 
 
+def test_close_does_not_give_back_a_job_that_ignores_its_timeout(client, broker, queue):
+    broker.push(queue, "hangs")
+    client.work(queue, concurrency=1, lease=LONG_LEASE, timeout=0.5)
+    eventually(client.next_job().is_cancelled)
+    client.close_worker(timeout=0.1)
+    assert broker.depth(queue)["processing"] == 1
+
+
+def test_crash_counts_first_against_a_suspect_that_ignores_its_timeout(client, broker, queue, name):
+    for each, timeout in (queue, 0.5), (name, 3600):
+        make_suspects(broker, each, "suspect")
+        client.work(each, concurrency=1, lease=6, timeout=timeout)
+        client.next_job()
+    client.kill()
+    pops = [broker.api("GET", f"pop/queue/{each}?wait=true") for each in (queue, name)]
+    assert [pop["messages"][0]["expiredLeases"] for pop in pops] == [3, 2]
+
+
 def test_ephemeral_job_is_retried_after_its_timeout(client, name):
     client.ephemeral.configure(name, {"leaseSeconds": LONG_LEASE})
     client.ephemeral.push(name, 1)

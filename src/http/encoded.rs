@@ -19,10 +19,8 @@ impl EncodedResponse {
         capacity_bytes: usize,
         write: impl FnOnce(ResponseStyle, &mut BytesMut) -> Written,
     ) -> EncodedResponse {
-        let style =
-            ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
         let mut text = BytesMut::with_capacity(capacity_bytes);
-        let written = write(style, &mut text);
+        let written = write(ResponseStyle::PLAIN, &mut text);
         text.advance(memchr::memchr(b'\n', &text).map_or(0, |end| end + 1));
         EncodedResponse { written, text: text.freeze() }
     }
@@ -95,8 +93,8 @@ mod tests {
     fn response_takes_the_style_of_its_request() {
         let mut out = BytesMut::new();
         encode(429).write(ResponseStyle::CLOSING, &mut out);
-        let head = "HTTP/1.1 429 Too Many Requests\r\nconnection: close\r\n\
-            content-type: text/plain\r\ncontent-length: 6\r\n\r\n";
+        let head = "HTTP/1.1 429 Too Many Requests\r\ncache-control: no-store\r\n\
+            connection: close\r\ncontent-type: text/plain\r\ncontent-length: 6\r\n\r\n";
         assert_eq!(out.split(), format!("{head}a\r\n\r\nb"));
         encode(429).write(ResponseStyle { head_only: true, ..ResponseStyle::CLOSING }, &mut out);
         assert_eq!(out, head);

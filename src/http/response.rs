@@ -38,12 +38,24 @@ pub struct ResponseStyle {
     /// Lets the page that sent the request read the response. A service must reject the origins
     /// that it does not allow, and clear this flag for that response.
     pub cors: bool,
+    /// Forbids caching. A cache may otherwise reuse the response to a GET or HEAD (RFC 9111 section
+    /// 4.2.2), and a pop is a GET. Responses to other methods are not cached by default.
+    pub no_store: bool,
 }
 
 impl ResponseStyle {
+    /// Adds no headers, as for a POST on an HTTP/1.1 connection that stays open.
+    pub const PLAIN: ResponseStyle = ResponseStyle {
+        http_1_0: false,
+        keep_alive: true,
+        head_only: false,
+        cors: false,
+        no_store: false,
+    };
+
     /// For a final error response when no request could be parsed.
     pub const CLOSING: ResponseStyle =
-        ResponseStyle { http_1_0: false, keep_alive: false, head_only: false, cors: false };
+        ResponseStyle { keep_alive: false, no_store: true, ..ResponseStyle::PLAIN };
 
     pub fn of(head: &Head<'_>) -> ResponseStyle {
         ResponseStyle {
@@ -51,6 +63,7 @@ impl ResponseStyle {
             keep_alive: head.keep_alive,
             head_only: head.method == Method::Head,
             cors: head.has_browser_headers && head.field("origin").is_some(),
+            no_store: matches!(head.method, Method::Get | Method::Head),
         }
     }
 
@@ -254,6 +267,9 @@ fn write_head_start(out: &mut BytesMut, head: &ResponseHead) {
 }
 
 pub(super) fn write_style_headers(out: &mut BytesMut, style: ResponseStyle, keep_alive: bool) {
+    if style.no_store {
+        out.put_slice(b"cache-control: no-store\r\n");
+    }
     if style.cors {
         out.put_slice(CORS_HEADERS);
     }
@@ -309,8 +325,7 @@ fn put_decimal(out: &mut BytesMut, value: u64) {
 mod tests {
     use super::*;
 
-    const KEEP_ALIVE: ResponseStyle =
-        ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
+    const KEEP_ALIVE: ResponseStyle = ResponseStyle::PLAIN;
 
     fn head(status: u16, style: ResponseStyle) -> ResponseHead {
         ResponseHead::new(status, "application/json", style)

@@ -8,8 +8,7 @@ use queen_http::ResponseStyle;
 use queen_server::{ShardCore, Submission};
 use queen_types::{MonoTime, RequestId, TenantId};
 
-const STYLE: ResponseStyle =
-    ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
+const STYLE: ResponseStyle = ResponseStyle::PLAIN;
 
 #[derive(Debug)]
 pub(crate) struct DeferredReply {

@@ -10,8 +10,7 @@ use super::*;
 use crate::queue::api::ack::ack_error_message;
 use crate::types::*;
 
-const STYLE: ResponseStyle =
-    ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
+const STYLE: ResponseStyle = ResponseStyle::PLAIN;
 
 const ID: Uuid = Uuid::from_u128(0x0192_0000_0000_7000_8000_0000_0000_0001);
 const ID_TEXT: &str = "01920000-0000-7000-8000-000000000001";

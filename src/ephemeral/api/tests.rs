@@ -16,7 +16,7 @@ use crate::types::{
 use queen_http::ResponseStyle;
 use queen_types::{MonoTime, TenantId};
 
-const STYLE: ResponseStyle = ResponseStyle { keep_alive: true, ..ResponseStyle::CLOSING };
+const STYLE: ResponseStyle = ResponseStyle::PLAIN;
 
 const OPTIONS: EffectiveOptions = EffectiveOptions {
     max_bytes: 16_777_216,

@@ -38,6 +38,8 @@ pub(crate) enum Streamed {
 
 /// Starts the response with a file of the dashboard.
 pub(super) fn begin_asset(asset: &Asset, style: ResponseStyle, out: &mut BytesMut) -> Handled {
+    // The files have their own `Cache-Control`.
+    let style = ResponseStyle { no_store: false, ..style };
     let start = out.len();
     let outcome = begin_body(asset.content_type, asset.content.into(), None, style, out);
     insert_header(out, start, dashboard::HEADERS);

@@ -1,4 +1,4 @@
-//! The broker process without a database: authentication, TLS, HTTP handling, metrics and signals.
+//! The broker process, mostly without a database: authentication, TLS, HTTP handling, metrics and signals.
 
 mod audit;
 mod auth;
@@ -6,6 +6,7 @@ mod balancing;
 mod browsers;
 mod buffers;
 mod busy_poll;
+mod caching;
 mod cores;
 pub(crate) mod jwks;
 mod large_requests;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 
 use super::HttpService;
 use super::balancer::{Accepted, Assignment, Balancer};
@@ -54,20 +54,55 @@ fn holder_suffix(holder: &Option<PortHolder>) -> String {
     holder.as_ref().map_or_else(String::new, |holder| format!(" by {holder}"))
 }
 
-/// Checks that `address` is free.
-///
-/// Binds without `SO_REUSEPORT`, so that a second broker fails instead of sharing the port, and
-/// with `SO_REUSEADDR`, so that TIME_WAIT connections are ignored. If the port is in use but has no
-/// visible owner, retries for up to `PORT_RELEASE_MS`: the kernel tears down the io_uring of a
-/// killed process, and with it the listening socket, asynchronously.
+/// Checks that `address` is free, without reserving it.
 ///
 /// # Errors
 /// The address is in use or cannot be bound.
 pub fn probe(address: SocketAddr) -> Result<(), ListenError> {
+    wait_for_port(address, || socket(address)?.bind(&address.into()))
+}
+
+/// Creates `count` non-blocking listeners on one port, so that each core can have its own.
+///
+/// The first gets `SO_REUSEPORT` only once it listens. Its `listen` therefore fails if the port has
+/// any other listener, so two brokers that start together cannot share the port.
+///
+/// # Errors
+/// The address is in use or cannot be bound.
+pub fn bind(
+    address: SocketAddr,
+    backlog: u32,
+    count: u16,
+) -> Result<Vec<TcpListener>, ListenError> {
+    let backlog = i32::try_from(backlog).unwrap_or(i32::MAX);
+    wait_for_port(address, || {
+        let mut local = SockAddr::from(address);
+        let mut listeners = Vec::new();
+        for index in 0..count {
+            let socket = socket(address)?;
+            socket.set_reuse_port(index > 0)?;
+            socket.bind(&local)?;
+            socket.listen(backlog)?;
+            socket.set_reuse_port(true)?;
+            socket.set_nonblocking(true)?;
+            // With port 0, the other listeners must use the port assigned to the first.
+            local = socket.local_addr()?;
+            listeners.push(socket.into());
+        }
+        Ok(listeners)
+    })
+}
+
+/// Repeats `attempt` for up to `PORT_RELEASE_MS` while the port is in use but has no visible owner:
+/// the kernel tears down the io_uring of a killed process, and with it the listening socket,
+/// asynchronously.
+fn wait_for_port<T>(
+    address: SocketAddr,
+    attempt: impl Fn() -> io::Result<T>,
+) -> Result<T, ListenError> {
     let deadline = Instant::now() + Duration::from_millis(PORT_RELEASE_MS);
     loop {
-        let result = socket(address, false).and_then(|socket| socket.bind(&address.into()));
-        match result.map_err(|source| listen_error(address, source)) {
+        match attempt().map_err(|source| listen_error(address, source)) {
             Err(ListenError::InUse { holder: None, .. }) if Instant::now() < deadline => {
                 #[expect(clippy::disallowed_methods, reason = "polls for the port at startup")]
                 std::thread::sleep(Duration::from_millis(10));
@@ -77,28 +112,10 @@ pub fn probe(address: SocketAddr) -> Result<(), ListenError> {
     }
 }
 
-/// Creates a non-blocking listener with `SO_REUSEPORT`, so that each core can have its own.
-///
-/// # Errors
-/// The address is in use or cannot be bound.
-pub fn bind(address: SocketAddr, backlog: u32) -> Result<TcpListener, ListenError> {
-    let backlog = i32::try_from(backlog).unwrap_or(i32::MAX);
-    let listen = || -> io::Result<TcpListener> {
-        let socket = socket(address, true)?;
-        socket.bind(&address.into())?;
-        socket.listen(backlog)?;
-        socket.set_nonblocking(true)?;
-        Ok(socket.into())
-    };
-    listen().map_err(|source| listen_error(address, source))
-}
-
-fn socket(address: SocketAddr, share_port: bool) -> io::Result<Socket> {
+/// Sets `SO_REUSEADDR`, so that TIME_WAIT connections are ignored.
+fn socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
-    if share_port {
-        socket.set_reuse_port(true)?;
-    }
     Ok(socket)
 }
 
@@ -285,12 +302,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn probe_names_the_port_holder() {
-        let listener = bind("127.0.0.1:0".parse().unwrap(), 16).unwrap();
-        let address = listener.local_addr().unwrap();
-        let err = probe(address).unwrap_err();
-        let text = err.to_string();
-        assert!(text.contains(&format!("process {}", std::process::id())), "{text}");
-        bind(address, 16).unwrap();
+    fn port_is_shared_only_by_the_listeners_of_one_call() {
+        let listeners = bind("127.0.0.1:0".parse().unwrap(), 16, 2).unwrap();
+        let address = listeners[0].local_addr().unwrap();
+        assert_eq!(listeners[1].local_addr().unwrap(), address);
+        for err in [probe(address).unwrap_err(), bind(address, 16, 2).unwrap_err()] {
+            let text = err.to_string();
+            assert!(text.contains(&format!("process {}", std::process::id())), "{text}");
+        }
+    }
+
+    #[test]
+    fn every_listener_receives_connections() {
+        let listeners = bind("127.0.0.1:0".parse().unwrap(), 128, 2).unwrap();
+        let address = listeners[0].local_addr().unwrap();
+        let _clients = [(); 64].map(|()| TcpStream::connect(address).unwrap());
+        assert!(listeners.iter().all(|listener| listener.accept().is_ok()));
     }
 }

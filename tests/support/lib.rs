@@ -18,6 +18,7 @@ pub mod restart;
 pub mod server;
 pub mod session;
 pub mod setup;
+mod syscalls;
 mod threads;
 pub mod tls;
 pub mod token;

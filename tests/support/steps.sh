@@ -105,6 +105,7 @@ install_test_programs() {
   provide postgresql "the black-box tests" require_postgresql
   provide curl "the examples for curl, and the reloading of certificates" require_programs curl jq
   provide pgbouncer "the test of connection poolers" require_programs pgbouncer
+  provide strace "the tests that delay or fail system calls" require_programs strace
   provide python "the Python SDK, library and examples" install_python_packages
   provide node "the JavaScript library and examples" install_node_packages
   provide root "the tests that change the user" test "$(id -u)" -eq 0

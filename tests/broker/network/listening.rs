@@ -31,7 +31,7 @@ fn time_wait_does_not_block_restart() {
     // A child forked by another test holds a closed socket until it executes. TIME_WAIT lasts 60 s.
     let timeout = Duration::from_secs(10);
     eventually_within(timeout, "the probe succeeds", || listener::probe(address).is_ok());
-    eventually_within(timeout, "the port is bound", || listener::bind(address, 16).is_ok());
+    eventually_within(timeout, "the port is bound", || listener::bind(address, 16, 1).is_ok());
 }
 
 #[test]

@@ -65,7 +65,7 @@ pub(crate) fn on_each_driver(settings: Settings, test: impl Fn(&Server)) {
 
 impl Server {
     fn start(io: IoChoice, settings: Settings) -> Result<Server, RuntimeError> {
-        let socket = listener::bind("127.0.0.1:0".parse().unwrap(), 512).unwrap();
+        let socket = listener::bind("127.0.0.1:0".parse().unwrap(), 512, 1).unwrap().remove(0);
         let address = socket.local_addr().unwrap();
         let (control, control_peer) = UnixStream::pair().unwrap();
         let log = Log::default();

@@ -151,6 +151,17 @@ fn restart_can_rebind_port() {
 }
 
 #[test]
+#[ignore = "needs strace"]
+fn one_of_two_brokers_that_start_on_one_port_fails() {
+    let delayed = BrokerBuilder::any().with_syscall_fault("listen", "delay_enter=120s").spawn();
+    delayed.wait_for_log("listen(");
+    let other = BrokerBuilder::any().start_on(delayed.address().port()).expect("the port is free");
+    delayed.end_syscall_fault();
+    assert_eq!(delayed.wait_for_exit().code(), Some(EXIT_ADDRESS_IN_USE));
+    assert!(other.is_healthy());
+}
+
+#[test]
 fn invalid_settings_are_reported_together() {
     let output = Command::new(env!("CARGO_BIN_EXE_queen"))
         .env_clear()

@@ -106,7 +106,9 @@ fn serve_clients(
     has_database: bool,
 ) -> Result<DrainGuard, Fatal> {
     let address = SocketAddr::new(config.server.bind_addr, config.server.port);
-    let (address, sockets) = open_listeners(address, config.server.shards)?;
+    let sockets = listener::bind(address, limits::LISTEN_BACKLOG, config.server.shards)
+        .map_err(listen_error)?;
+    let address = sockets[0].local_addr().map_err(os_error("reading the listener address"))?;
     // Connections wait in the backlog until the role is known. Returning leaves the cluster.
     let heartbeat = has_database.then(|| cluster::join(config, &shared, address)).transpose()?;
     let (stop_sender, stop) =
@@ -196,22 +198,6 @@ fn listen_error(err: ListenError) -> Fatal {
         }
         ListenError::Other { address, source } => Fatal::BindFailed { address, err: source },
     }
-}
-
-/// Binds one `SO_REUSEPORT` listener per shard, and returns them with the bound address.
-fn open_listeners(
-    address: SocketAddr,
-    shards: u16,
-) -> Result<(SocketAddr, Vec<TcpListener>), Fatal> {
-    listener::probe(address).map_err(listen_error)?;
-    let first = listener::bind(address, limits::LISTEN_BACKLOG).map_err(listen_error)?;
-    // With port 0, the other listeners must use the port assigned to the first.
-    let address = first.local_addr().map_err(os_error("reading the listener address"))?;
-    let mut sockets = vec![first];
-    for _ in 1..shards {
-        sockets.push(listener::bind(address, limits::LISTEN_BACKLOG).map_err(listen_error)?);
-    }
-    Ok((address, sockets))
 }
 
 fn registry_config(config: &Config) -> RegistryConfig {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::EngineConfig;
 use crate::disk_reserve::DISK_FULL;
 use crate::storage::Storage;
-use queen_postgres::{ConnectionStatus, DbError, EmbeddedPostgres, Session};
+use queen_postgres::{ConnectionStatus, DbError, Session};
 
 /// How long after the last failure the disk is probed.
 const PROBE_DELAY: Duration = Duration::from_secs(3);
@@ -37,7 +37,7 @@ impl DiskWatch {
     }
 
     /// Marks the embedded server's disk as full at its reserve, and tries to recover space before.
-    pub(super) fn check_reserve(&mut self, server: &EmbeddedPostgres, config: &EngineConfig) {
+    pub(super) fn check_reserve(&mut self, config: &EngineConfig) {
         let reserve = Arc::clone(&config.status.disk_reserve);
         if reserve.is_full() && self.failed_at.replace(Instant::now()).is_none() {
             config.status.connection.set_disk_full(Some(DISK_FULL.to_owned()));
@@ -54,7 +54,6 @@ impl DiskWatch {
         let (Some(options), rules) = (config.endpoint.get(), config.rules) else {
             return;
         };
-        server.write_settings();
         let recover = move || {
             let recovered = Session::open(&options, &rules, &mut || true)
                 .and_then(|session| reserve.recover_space(&mut Storage::new(session, 0)?));

@@ -172,8 +172,11 @@ impl Engine {
             self.ping();
         }
         self.report_clock_offset();
-        if let Some(embedded) = &self.embedded {
-            self.disk.check_reserve(embedded, &self.config);
+        if let Some(embedded) = &mut self.embedded {
+            self.disk.check_reserve(&self.config);
+            if let Some(usage) = self.config.status.disk_reserve.usage() {
+                embedded.adjust_wal_size(usage.space);
+            }
         }
         if self.disk.is_probe_due() {
             self.probe_disk();

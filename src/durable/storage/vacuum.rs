@@ -36,9 +36,9 @@ impl Storage {
         Ok(())
     }
 
-    /// Applies changed settings, and frees the space of deleted rows at the pace of autovacuum.
+    /// Frees the space of deleted rows at the pace of autovacuum.
     pub(crate) fn vacuum(&mut self, keep_going: &mut dyn FnMut() -> bool) -> Result<(), DbError> {
-        let settings = "SELECT pg_reload_conf(), set_config('vacuum_cost_delay', '2', false)";
+        let settings = "SELECT set_config('vacuum_cost_delay', '2', false)";
         self.query(settings, &[], TASK_TIMEOUT_MS)?;
         self.query_while("VACUUM (TRUNCATE, SKIP_LOCKED)", &[], VACUUM_TIMEOUT, keep_going)
             .map(drop)

@@ -22,6 +22,7 @@ mod server_log;
 mod settings;
 mod socket_dir;
 mod volume;
+mod wal_size;
 
 use std::time::Duration;
 

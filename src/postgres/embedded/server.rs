@@ -1,18 +1,22 @@
 //! The handle that creates, starts, adopts and stops the embedded server.
 
 use std::fs;
+use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
 
 use super::data_dir::{CLUSTER_NAME, DataDir, cluster_version};
 use super::deadline::sleep_poll_interval;
 use super::postmaster::{Postmaster, StartupOutcome, clean_up_dead_server, kill_orphans};
 use super::progress::StartupMonitor;
 use super::server_log::ServerLog;
+use super::wal_size::WalSize;
 use super::{
     CLEANUP_TIMEOUT, DATABASE, EmbeddedError, Installation, PORT, Progress, Stopped, USER, Volume,
-    create, settings, socket_dir,
+    VolumeSpace, create, settings, socket_dir,
 };
 
 const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,6 +76,8 @@ pub struct EmbeddedPostgres {
     installation: Installation,
     stall_timeout: Duration,
     memory_bytes: Option<u64>,
+    /// The value that this handle last wrote to the settings.
+    wal_size: Option<WalSize>,
     postmaster: Option<Postmaster>,
     /// Socket directory of the current or most recent server.
     socket_dir: Option<PathBuf>,
@@ -105,6 +111,7 @@ impl EmbeddedPostgres {
             installation,
             stall_timeout: config.stall_timeout,
             memory_bytes: config.memory_bytes,
+            wal_size: None,
             postmaster: None,
             socket_dir: None,
         })
@@ -222,11 +229,33 @@ impl EmbeddedPostgres {
         Volume::new(self.dir.path())
     }
 
-    /// Updates the settings that follow from the memory and the free disk space. A running server
-    /// applies the latter when it reloads its configuration.
-    pub fn write_settings(&self) {
+    /// Adapts `max_wal_size` of the running server to `space`. Cheap unless the value has to change.
+    pub fn adjust_wal_size(&mut self, space: VolumeSpace) {
+        let size = WalSize::for_space(space);
+        if self.wal_size.is_some_and(|current| !size.should_replace(current)) {
+            return;
+        }
+        if let Err(err) = self.write_sizes(Some(size)) {
+            // Health reports a full disk, and the start has warned of a permanent cause.
+            tracing::debug!(%err, "cannot update max_wal_size, will retry");
+        } else if self.is_running()
+            && let Some(postmaster) = &self.postmaster
+        {
+            postmaster.process.signal(Signal::HUP);
+        }
+    }
+
+    fn write_sizes(&mut self, wal_size: Option<WalSize>) -> io::Result<()> {
+        settings::write_sizes(&self.dir, self.memory_bytes, wal_size)?;
+        self.wal_size = wal_size;
+        Ok(())
+    }
+
+    /// Updates the settings that follow from the memory and the free disk space.
+    fn write_settings(&mut self) {
+        let written = self.write_sizes(self.volume().space().map(WalSize::for_space));
         // The server can still start, for example if the operator has made its configuration a link.
-        if let Err(err) = settings::write_sizes(&self.dir, self.memory_bytes) {
+        if let Err(err) = written.and_then(|()| settings::include_sizes(&self.dir)) {
             tracing::warn!(%err, "cannot update the settings; set shared_buffers and max_wal_size in postgresql.conf");
         }
     }

@@ -1,8 +1,9 @@
 //! The broker's settings for the server.
 //!
 //! Tuning is appended to `postgresql.conf` when a cluster is created. Memory and WAL sizes are
-//! written to a file of their own at every start. `postgresql.conf` includes that file first, so that its
-//! other lines and `ALTER SYSTEM` take precedence.
+//! written to a file of their own at every start, and when the free disk space changes.
+//! `postgresql.conf` includes that file first, so that its other lines and `ALTER SYSTEM` take
+//! precedence.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -10,7 +11,7 @@ use std::path::Path;
 
 use super::data_dir::{DataDir, open_nofollow};
 use super::error::EmbeddedError;
-use super::volume::{Volume, VolumeSpace};
+use super::wal_size::WalSize;
 
 const MEMORY_FILE: &str = "queen-memory.conf";
 
@@ -57,23 +58,27 @@ fn host_buffers_mb() -> u64 {
 }
 
 /// Brings the memory and WAL sizes up to date. Writes nothing if they already are.
-pub(super) fn write_sizes(dir: &DataDir, total_bytes: Option<u64>) -> io::Result<()> {
+pub(super) fn write_sizes(
+    dir: &DataDir,
+    total_bytes: Option<u64>,
+    wal_size: Option<WalSize>,
+) -> io::Result<()> {
     let path = dir.cluster().join(MEMORY_FILE);
-    let settings = render_memory(total_bytes)
-        + &Volume::new(dir.path()).space().map(render_wal).unwrap_or_default();
+    let settings = render_memory(total_bytes) + &wal_size.map(WalSize::render).unwrap_or_default();
     if read(&path).ok().as_ref() != Some(&settings) {
         replace(dir, &path, &settings)?;
     }
+    Ok(())
+}
+
+/// Makes `postgresql.conf` use the values of [`write_sizes`].
+pub(super) fn include_sizes(dir: &DataDir) -> io::Result<()> {
     let path = dir.cluster().join("postgresql.conf");
     let before = read(&path)?;
     let text =
         before.replace(FIXED_WAL_SIZE, "crash recovery time.\n").replace(INITDB_WAL_SIZES, "\n");
     let text = with_include(&text).unwrap_or(text);
     if text == before { Ok(()) } else { replace(dir, &path, &text) }
-}
-
-fn render_wal(space: VolumeSpace) -> String {
-    format!("max_wal_size = {}MB\n", space.max_wal_mb())
 }
 
 fn render_memory(total_bytes: Option<u64>) -> String {

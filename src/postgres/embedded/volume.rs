@@ -35,14 +35,6 @@ impl VolumeSpace {
     pub fn is_low(self) -> bool {
         self.free_bytes < self.reserve_bytes()
     }
-
-    /// The default of `max_wal_size`, which a burst can exceed a few times over.
-    ///
-    /// Checkpoints flush all dirty pages and trigger full-page writes. PostgreSQL's 1 GB lasts only
-    /// seconds under large pushes. A higher value costs disk space and crash recovery time.
-    pub(super) fn max_wal_mb(self) -> u64 {
-        (self.free_bytes / MB / 8).clamp(32, 4_096)
-    }
 }
 
 impl Volume {
@@ -103,10 +95,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wal_and_reserve_follow_the_volume_within_limits() {
-        for (mb, expected) in [(250, (32, 80)), (4_000, (500, 400)), (1_000_000, (4_096, 512))] {
+    fn reserve_follows_the_volume_within_limits() {
+        for (mb, expected) in [(250, 80), (4_000, 400), (1_000_000, 512)] {
             let space = VolumeSpace { size_bytes: mb * MB, free_bytes: mb * MB };
-            assert_eq!((space.max_wal_mb(), space.reserve_bytes() / MB), expected);
+            assert_eq!(space.reserve_bytes() / MB, expected);
         }
     }
 }

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::durable::fixture::{
     WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_drained,
 };
-use crate::support::data_dir::DataDir;
+use crate::support::data_dir::{DataDir, connect, show};
 use crate::support::{
     Broker, BrokerBuilder, Database, Response, Server, eventually_within, wait_until_formed,
 };
@@ -179,5 +179,24 @@ fn reserve_file_lets_the_database_start_on_a_disk_that_another_program_has_fille
     fs::remove_file(filler).unwrap();
     eventually_within(WAIT_TIMEOUT, "a push is accepted", || push_megabyte(&broker).status == 201);
     assert!(data_dir.data().join("reserve").exists());
+    broker.terminate();
+}
+
+#[test]
+#[ignore = "needs mount"]
+fn wal_size_follows_the_free_space_in_both_directions() {
+    let mut data_dir = DataDir::empty();
+    data_dir.mount("200m");
+    data_dir.copy_template_cluster();
+    let broker = embedded_broker(&data_dir);
+    wait_until_connected(&broker);
+    let mut session = connect(&queen_postgres::address_in(data_dir.data()).unwrap());
+    assert_eq!(show(&mut session, "max_wal_size"), "32MB");
+    for (disk_size, wal_size) in [("40g", "4GB"), ("250m", "32MB"), ("40g", "4GB")] {
+        data_dir.resize(disk_size);
+        eventually_within(WAIT_TIMEOUT, &format!("max_wal_size is {wal_size}"), || {
+            show(&mut session, "max_wal_size") == wal_size
+        });
+    }
     broker.terminate();
 }

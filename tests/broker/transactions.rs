@@ -34,6 +34,16 @@ fn roll_back(tenant: &Tenant, fields: Value, reason: &str) -> Value {
 }
 
 #[test]
+fn operations_can_be_omitted() {
+    let tenant = Tenant::new();
+    for body in [json!({"timers": [schedule("t", HOUR_MS)]}), json!({"kv": [put("k", "paid")]})] {
+        let response = tenant.post("transaction", body).expect(200);
+        assert_fields(&response, json!({"success": true}));
+        assert_eq!(response["results"].as_array().unwrap().len(), 1);
+    }
+}
+
+#[test]
 fn step_commits_once() {
     let tenant = Tenant::new();
     let step = |ack: &Value, marker| {

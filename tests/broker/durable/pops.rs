@@ -18,6 +18,16 @@ fn long_poll_honours_min_pop_wait_time() {
 }
 
 #[test]
+fn commit_on_delivery_is_an_alias_of_auto_ack() {
+    let queue = Queue::configured(json!({}));
+    queue.push("p", &[1, 2]);
+    for number in [1, 2] {
+        let message = &queue.pop("g", "batch=1&commitOnDelivery=true")[0];
+        assert_eq!((&message["data"], &message["leaseId"]), (&json!(number), &json!("")));
+    }
+}
+
+#[test]
 fn autopilot_reports_its_limits() {
     let queue = Queue::configured(json!({}));
     let chosen = |number: u64, query: &str| {

@@ -44,7 +44,7 @@ fn command(request: &Request<'_>, target: Option<PopTarget>) -> Result<Command, 
 
 const BATCH_DEFAULT: u64 = 200;
 
-const KEYS: [&str; 14] = [
+const KEYS: [&str; 15] = [
     "batch",
     "partitions",
     "wait",
@@ -53,6 +53,7 @@ const KEYS: [&str; 14] = [
     "namespace",
     "task",
     "autoAck",
+    "commitOnDelivery",
     "subscriptionMode",
     "subscriptionFrom",
     "leaseSeconds",
@@ -80,6 +81,7 @@ fn decode(
         namespace,
         task,
         auto_ack,
+        commit_on_delivery,
         mode,
         from,
         lease,
@@ -97,7 +99,7 @@ fn decode(
     let group = group(consumer_group, || "consumerGroup".to_owned())?;
     let start = start_position(mode, from)?;
     let waits = flag("wait", wait)?;
-    let auto_ack = flag("autoAck", auto_ack)?;
+    let auto_ack = flag("autoAck", auto_ack)? | flag("commitOnDelivery", commit_on_delivery)?;
     Ok(Pop {
         omits_batch: batch.is_none(),
         omits_partitions: partitions.is_none(),

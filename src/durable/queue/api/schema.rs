@@ -43,6 +43,8 @@ pub(crate) struct PopParams {
     timeout: Option<u32>,
     /// Acknowledges on delivery.
     auto_ack: Option<bool>,
+    /// An alias of `autoAck`.
+    commit_on_delivery: Option<bool>,
     /// Defaults to the queue's `leaseTime`.
     lease_seconds: Option<u32>,
     /// The start of a new group: `new` (the default) or `all`.

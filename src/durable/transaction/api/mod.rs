@@ -13,7 +13,6 @@ use serde_json::value::RawValue;
 pub(crate) use self::response::{TransactionResponse, describe_rollback};
 use crate::queue::api::ack::AckFields;
 use crate::queue::api::push::{Item, items, reject_binary};
-use crate::queue::api::validate::required;
 use crate::types::{Command, Transaction, TransactionOp};
 use crate::{kv, timers};
 use queen_api::json::{Fields, NullableText, parse_body, store};
@@ -50,7 +49,7 @@ pub fn transaction(request: &Request<'_>) -> Result<Command, ApiError> {
 #[derive(Default, JsonSchema)]
 #[schemars(rename_all = "camelCase")]
 struct TransactionBody<'a> {
-    #[schemars(with = "Vec<schema::TransactionOperation<'a>>")]
+    #[schemars(default, with = "Vec<schema::TransactionOperation<'a>>")]
     operations: Option<Vec<Operation<'a>>>,
     required_leases: Option<Option<Vec<Box<str>>>>,
     #[schemars(with = "Option<Vec<kv::api::schema::KvOperation>>")]
@@ -138,7 +137,7 @@ impl<'a> Fields<'a> for Operation<'a> {
 fn decode(request: &Request<'_>) -> Result<Transaction, ApiError> {
     let body = request.body;
     let fields: TransactionBody<'_> = parse_body(body).map_err(ApiError::bad_request)?;
-    let operations = required(fields.operations, || "operations".to_owned())?;
+    let operations = fields.operations.unwrap_or_default();
     let kv = decode_array(fields.kv, kv::api::request::in_transaction)?;
     let timers =
         decode_array(fields.timers, |array| timers::api::schedule::in_transaction(array, request))?;
@@ -327,7 +326,7 @@ mod tests {
         let ack = r#"{"type":"ack","transactionId":"t","partitionId":"1"}"#;
         for (body, expected) in [
             ("", "a JSON body is required"),
-            ("{}", "operations is required"),
+            ("{}", "at least one push or ack"),
             (r#"{"operations":null}"#, "an array as operations"),
             (r#"{"operations":[]}"#, "at least one push or ack"),
             (r#"{"operations":[{"type":"push","items":[]}]}"#, "at least one"),

@@ -70,13 +70,13 @@ pub struct HeartbeatThread {
 }
 
 impl HeartbeatThread {
-    /// Starts this thread and the link monitor, each of which first calls `set_up` with its name.
+    /// Starts this thread and the link monitor, each of which first calls `set_up`.
     /// `on_placement` receives the assignment of ephemeral queues to brokers, before the shard cores
     /// see a new view.
     pub fn start(
         config: HeartbeatConfig,
         on_placement: Box<dyn Fn(Placement) + Send>,
-        set_up: impl Fn(&'static str) + Clone + Send + 'static,
+        set_up: impl Fn() + Clone + Send + 'static,
     ) -> io::Result<HeartbeatThread> {
         let cluster = Arc::clone(&config.cluster);
         let monitor = Arc::new(LinkMonitor { cluster, on_placement: Mutex::new(on_placement) });
@@ -85,7 +85,7 @@ impl HeartbeatThread {
             let (monitor, exiting, set_up) =
                 (Arc::clone(&monitor), Arc::clone(&exiting), set_up.clone());
             move || {
-                set_up("link monitor");
+                set_up();
                 monitor.run(&exiting);
             }
         })?;
@@ -109,7 +109,7 @@ impl HeartbeatThread {
             resigning: Arc::clone(&heartbeat.resigning),
             exiting: Arc::clone(&heartbeat.exiting),
             thread: Some(thread::Builder::new().name("heartbeat".into()).spawn(move || {
-                set_up("heartbeat");
+                set_up();
                 heartbeat.run();
             })?),
         })

@@ -112,7 +112,7 @@ install_test_programs() {
   is_missing root || provide nss_wrapper "the test of a user without a name" install_nss_wrapper
   provide mount "the tests of a full disk" can_mount
   provide unshare "the test that hides PostgreSQL" unshare --map-root-user --mount true
-  provide two_cpus "a test of pinning" test "$(nproc)" -ge 2
+  provide two_cpus "the tests of pinning" test "$(nproc)" -ge 2
   provide postgresql_before_17 "a restore with newer tools" has_postgresql_before_17
 }
 

@@ -29,7 +29,7 @@ const SERVER_LAYERS: &[&str] = &[
     "system dashboard",
     "monitoring",
     "core EngineHandle ShardCore",
-    "status notifiers pinning Status",
+    "status notifiers Status",
 ];
 
 /// The layers of `ephemeral`, likewise.

@@ -60,6 +60,14 @@ groups:
           summary: "{{ $labels.instance }} cannot reach the broker {{ $labels.peer }}."
           description: "Check the network between them, and the peer's QUEEN_ADVERTISE_ADDR."
 
+      - alert: QueenThreadsUnpinned
+        expr: queen_unpinned_threads > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot pin some of its threads to their CPUs."
+          description: "Extend the cpuset of its cgroup, or restart it with another QUEEN_PIN."
+
       - alert: QueenThreadStalled
         expr: queen_thread_stalled == 1
         for: 15s

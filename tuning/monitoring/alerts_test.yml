@@ -9,6 +9,7 @@ tests:
       - {series: 'queen_degraded', values: 1x30}
       - {series: 'queen_peer_unreachable', values: 1x30}
       - {series: 'queen_thread_stalled', values: 1x30}
+      - {series: 'queen_unpinned_threads', values: 1x30}
       - {series: 'queen_leader', values: 0x30}
       - {series: 'queen_leader_changes_total', values: 0+1x30}
       - {series: 'queen_clock_offset_seconds', values: -60x30}
@@ -41,7 +42,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: "{}", value: 30}]
+        exp_samples: [{labels: "{}", value: 31}]
 
   - name: an idle broker raises no alert
     interval: 1m

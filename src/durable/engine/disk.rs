@@ -61,7 +61,7 @@ impl DiskWatch {
                 tracing::warn!("cannot recover disk space, will retry: {error}");
             }
         };
-        self.recovery = std::thread::Builder::new().name("vacuum".into()).spawn(recover).ok();
+        self.recovery = queen_affinity::spawn_with_same_pin("vacuum", recover).ok();
     }
 
     pub(super) fn is_probe_due(&self) -> bool {

@@ -97,8 +97,8 @@ impl Engine {
         } else {
             let send = self.config.send_to_leader.clone();
             let responses = self.replay.responses.0.clone();
-            let thread = std::thread::Builder::new().name("spool-replay".into());
-            thread.spawn(move || drop(responses.send(send(encode_replay(&step)))))?;
+            let replay = move || drop(responses.send(send(encode_replay(&step))));
+            queen_affinity::spawn_with_same_pin("spool-replay", replay)?;
         }
         Ok(())
     }

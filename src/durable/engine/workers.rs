@@ -115,7 +115,7 @@ impl Workers {
                 finished: self.finished.0.clone(),
                 finished_large: self.finished_large.0.clone(),
             };
-            match std::thread::Builder::new().name("db-worker".into()).spawn(|| worker.run()) {
+            match queen_affinity::spawn_with_same_pin("db-worker", || worker.run()) {
                 Ok(_) => pool.threads += 1,
                 Err(error) => tracing::error!("cannot start a database worker: {error}"),
             }

@@ -37,12 +37,10 @@ impl RetentionWorker {
     ) -> RetentionWorker {
         let (sender, mut results) = bounded(1);
         let (_stop, stopped) = bounded(0);
-        let thread = std::thread::Builder::new().name("retention".into());
         let changes = Arc::<Mutex<Changes>>::default();
         let shared = Arc::clone(&changes);
-        if let Err(error) =
-            thread.spawn(move || run(config, &term, &disk, &shared, &sender, &stopped))
-        {
+        let work = move || run(config, &term, &disk, &shared, &sender, &stopped);
+        if let Err(error) = queen_affinity::spawn_with_same_pin("retention", work) {
             tracing::error!("cannot start the retention thread: {error}");
             results = crossbeam_channel::never();
         }

@@ -30,6 +30,7 @@ const PROBLEMS = {
   rejected_pushes: { label: "Rejected pushes", page: queuePage, list: queueList },
   full_dedup_cache: { label: "Full dedup cache", page: queuePage, list: queueList },
   spooled: { label: "Spooled", page: brokersPage },
+  unpinned_threads: { label: "Unpinned threads", page: brokersPage },
   missing_sample: { label: "Missing sample", page: queuePage, list: queueList },
   late_timers: { label: "Late timers", page: (item) => url`#/timers/${item.queue}`, list: () => "#/timers" },
   lagging_group: { label: "Lagging group", page: groupPage, list: () => "#/groups" },

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use super::drain::Drain;
-use crate::pinning;
 use crate::request::event_loop::{run_mesh, run_timer};
 use crate::request::handler::{HandlerParts, RequestHandler};
 use crate::request::offload::OffloadThreads;
@@ -60,9 +59,7 @@ pub(crate) fn run(parts: CoreParts, started: Sender<()>) -> Result<(), CoreError
     let core = parts.handler.core_id;
     // Started before pinning, so that they can run on other CPUs.
     let offload = OffloadThreads::start(core).map_err(CoreError::Offload)?;
-    if let Some(Err(err)) = parts.pin.map(|cpu| pinning::pin_current_thread(&[cpu])) {
-        tracing::warn!(core, "failed to pin the shard thread: {err}");
-    }
+    queen_affinity::pin_current_thread(parts.pin.as_slice());
     let counters = parts.handler.metrics.core(usize::from(core));
     counters.register_current_thread();
     runtime::run(io, |choice| {

@@ -15,7 +15,7 @@ use crate::Status;
 use crate::core::frame::{Frame, ShardRequest, WorkerReply};
 use crate::monitoring::health;
 use crate::notifiers::CoreNotifiers;
-use crate::pinning::spawn_pinned;
+use queen_affinity::spawn_pinned;
 use queen_api::JsonResponse;
 use queen_catalog::api::change_response;
 use queen_catalog::{Catalog, CatalogConfig, CatalogRequest, GrantReply, PolicyChange, Shards};

@@ -16,12 +16,13 @@ mod view;
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 
-use crate::{Status, pinning};
+use crate::Status;
 use queen_durable::query::QueryHandle;
 use queen_durable::status::SharedCounts;
 use queen_ephemeral::registry::QueueRegistry;
@@ -61,16 +62,18 @@ pub(crate) struct Monitor {
     /// See [`ReportCharge`].
     reports: SharedCounts<Option<TenantId>>,
     health_log: health::HealthLog,
+    /// The threads whose pin cannot be restored.
+    unpinned_threads: AtomicU64,
 }
 
 impl Monitor {
-    /// Starts the threads on `cpus`. They only read, so they run until the process exits.
+    /// Starts the threads on `cpus`. They need no cleanup, so they run until the process exits.
     pub(crate) fn start(sources: &Sources, cpus: &[usize]) -> io::Result<Arc<Monitor>> {
         let monitor = Arc::new(Monitor::default());
         let spawn = |name, run: fn(&Monitor, &Sources)| {
             let monitor = Arc::clone(&monitor);
             let sources = sources.clone();
-            pinning::spawn_pinned(name, cpus, move || run(&monitor, &sources))
+            queen_affinity::spawn_pinned(name, cpus, move || run(&monitor, &sources))
         };
         spawn("history", sample_each_second)?;
         spawn("backlog", backlog::run)?;
@@ -90,5 +93,8 @@ fn sample_each_second(monitor: &Monitor, sources: &Sources) {
         std::thread::sleep(Duration::from_micros((second_us - unix_now_us() % second_us) as u64));
         sample_load();
         sample_services();
+        // Checked here because this thread wakes each second even in an idle broker.
+        let unpinned = queen_affinity::restore_pins();
+        monitor.unpinned_threads.store(unpinned as u64, Ordering::Relaxed);
     }
 }

@@ -2,6 +2,7 @@
 //! in the test `every_metric_moves`.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::activity::services::{ServiceSeries, ServiceValues};
@@ -65,6 +66,8 @@ fn render(broker: &BrokerState, naming: QueueLabels) -> LocalResponse {
     for (thread, is_stalled) in health::threads(broker) {
         family.series(&[("thread", &thread)], u64::from(is_stalled));
     }
+    out.gauge("queen_unpinned_threads", "Threads that cannot be pinned to their CPUs")
+        .value(broker.monitor.unpinned_threads.load(Ordering::Relaxed));
     out.counter("queen_log_dropped_lines", "Log lines that could not be written")
         .value(dropped_log_lines());
     engines(&mut out, &broker.status);

@@ -19,7 +19,7 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Two constants, and a gauge that is above zero for too short a time to be scraped reliably.
 /// The others are tested in `activity::attention`, `bounded::partitions` and `cluster::stalls`.
-const NOT_DRIVEN: [&str; 10] = [
+const NOT_DRIVEN: [&str; 11] = [
     "queen_dedup_cache_misses",
     "queen_queue_samples_missing",
     "queen_queue_sample_age_seconds",
@@ -32,6 +32,8 @@ const NOT_DRIVEN: [&str; 10] = [
     "queen_ephemeral_abandoned",
     // Needs a broken link; see `cluster::exclusion`.
     "queen_peer_unreachable",
+    // Needs a CPU that is not allowed; see `server::pinning`.
+    "queen_unpinned_threads",
 ];
 
 /// The sum of each metric family's samples.

@@ -12,6 +12,7 @@ pub(crate) mod jwks;
 mod large_requests;
 mod methods;
 mod metrics;
+mod pinning;
 mod process;
 mod tails;
 mod tls;

@@ -178,7 +178,7 @@ fn invalid_settings_are_reported_together() {
 }
 
 /// This process's CPU affinity, which brokers inherit.
-fn usable_cpus() -> Vec<usize> {
+pub(super) fn usable_cpus() -> Vec<usize> {
     let mask = sched_getaffinity(None).expect("CPU affinity");
     (0..CpuSet::MAX_CPU).filter(|&cpu| mask.is_set(cpu)).collect()
 }

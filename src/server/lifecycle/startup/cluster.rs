@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use super::database::server_rules;
 use super::{Shared, os_error};
 use crate::lifecycle::fatal::Fatal;
-use crate::pinning;
 use crate::status::Database;
 use queen_cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread};
 use queen_config::Config;
@@ -66,7 +65,7 @@ pub(super) fn join(
         on_role_change,
     };
     let cpus = config.server.engine_cpus.clone();
-    let pin = move |name| pinning::pin_or_warn(&cpus, name);
+    let pin = move || queen_affinity::pin_current_thread(&cpus);
     let heartbeat = HeartbeatThread::start(heartbeat, on_placement, pin)
         .map_err(os_error("starting the heartbeat thread"))?;
     let started = Instant::now();

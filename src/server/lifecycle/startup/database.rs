@@ -17,8 +17,8 @@ use crate::lifecycle::engine_thread::{EngineParts, EngineThread, StartupState};
 use crate::lifecycle::fatal::Fatal;
 use crate::lifecycle::shutdown::StopSignals;
 use crate::lifecycle::worker_sink::WorkerSink;
-use crate::pinning::spawn_pinned;
 use crate::request::forwarding::replay_at_leader;
+use queen_affinity::spawn_pinned;
 use queen_durable::storage::cipher::PayloadCipher;
 use queen_durable::types::StartPosition;
 use queen_postgres::{

@@ -38,6 +38,7 @@ pub(super) enum Kind {
     LostMessages,
     FullDedupCache,
     Spooled,
+    UnpinnedThreads,
     MissingSample,
     LateTimers,
     LaggingGroup,

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Snapshot;
@@ -356,6 +357,11 @@ pub(super) fn broker_items(
         let cause = format!("The database's disk has {room} of {size} MiB left for new data.");
         let remedy = "Delete queues or dead letters, set a shorter retention, or add space.";
         items.push(Item::new(Kind::LowDiskSpace, Severity::Warning, cause, remedy));
+    }
+    if broker.monitor.unpinned_threads.load(Ordering::Relaxed) > 0 {
+        let cause = format!("Broker {id} cannot pin some of its threads to their CPUs.");
+        let remedy = "Extend the cpuset of its cgroup, or restart it with another QUEEN_PIN.";
+        items.push(Item::new(Kind::UnpinnedThreads, Severity::Warning, cause, remedy));
     }
     let mut add_spool = |owner: String, messages: u64, remedy: &str| {
         let count = if shows_counts { counted(messages, "message") } else { "messages".into() };

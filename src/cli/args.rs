@@ -10,6 +10,14 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::token_file::TokenFile;
+use queen_types::QUEUE_MODE_GROUP;
+
+/// Stands for the group of the pops that name none, in output and in arguments.
+pub(super) const DEFAULT_GROUP_LABEL: &str = "(default)";
+
+fn group_name(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(if text == DEFAULT_GROUP_LABEL { QUEUE_MODE_GROUP } else { text }.to_owned())
+}
 
 #[derive(Args, Clone)]
 pub(super) struct Options {
@@ -49,6 +57,7 @@ pub(super) enum GroupCommand {
         /// Name of the queue
         queue: String,
         /// Name of the consumer group
+        #[arg(default_value = DEFAULT_GROUP_LABEL, value_parser = group_name)]
         group: String,
     },
     /// Move a durable group to `start`, `end` or an ISO 8601 time
@@ -56,6 +65,7 @@ pub(super) enum GroupCommand {
         /// Name of the queue
         queue: String,
         /// Name of the consumer group
+        #[arg(value_parser = group_name)]
         group: String,
         /// `start`, `end` or a time such as 2026-01-31T12:00:00Z
         position: String,
@@ -68,6 +78,7 @@ pub(super) enum GroupCommand {
         /// Name of the queue
         queue: String,
         /// Name of the consumer group
+        #[arg(value_parser = group_name)]
         group: String,
     },
 }
@@ -247,7 +258,7 @@ pub(super) struct PopArgs {
     /// Name of the queue
     pub queue: String,
     /// Consumer group; a new one starts at the oldest message
-    #[arg(long, short, default_value = "__QUEUE_MODE__")]
+    #[arg(long, short, default_value = DEFAULT_GROUP_LABEL, value_parser = group_name)]
     pub group: String,
     /// Maximum number of messages
     #[arg(long, short = 'n', default_value = "1")]

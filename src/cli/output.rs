@@ -12,8 +12,9 @@ use serde::Serialize;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 
-use super::args::Options;
+use super::args::{DEFAULT_GROUP_LABEL, Options};
 use super::{CliError, CliResult, json};
+use queen_types::QUEUE_MODE_GROUP;
 use queen_types::limits::NAME_BYTES_MAX;
 
 const CELL_CHARS_MAX: usize = 80;
@@ -77,7 +78,10 @@ impl<'a> Rows<'a> {
     pub(super) fn add(&mut self, array: &RawValue) -> CliResult<usize> {
         let rows: Vec<&RawValue> = serde_json::from_str(array.get())?;
         for row in &rows {
-            let cells = self.columns.iter().map(|(_, pointer)| cell(json::at(row, pointer)));
+            let cells = self.columns.iter().map(|&(heading, pointer)| {
+                let text = cell(json::at(row, pointer));
+                if heading == "GROUP" { group_label(text) } else { text }
+            });
             match &mut self.table {
                 Some(table) => _ = table.add_row(cells),
                 None => json_line(row)?,
@@ -127,6 +131,10 @@ pub(super) fn text(value: &Value) -> String {
         Value::String(text) => printable(text),
         value => printable(&value.to_string()),
     }
+}
+
+pub(super) fn group_label(name: String) -> String {
+    if name == QUEUE_MODE_GROUP { DEFAULT_GROUP_LABEL.to_owned() } else { name }
 }
 
 /// Formats a number with a noun that has a regular plural.

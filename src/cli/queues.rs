@@ -175,8 +175,9 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
         ]);
     }
     let traffic = activity::queue(client, name);
+    let more = if queue["nextAfter"].is_string() { "more than " } else { "" };
     fields.extend([
-        ("Partitions", elements(&queue["partitions"]).len().to_string()),
+        ("Partitions", format!("{more}{}", elements(&queue["partitions"]).len())),
         ("Waiting pops", at("/waiting")),
         ("Consumers", text(&traffic["consumers"])),
         ("Fill", percent(&traffic["fill"])),
@@ -184,6 +185,14 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
         ("Popped per second", decimal(&traffic["poppedPerSecond"])),
         ("Rejected per second", decimal(&traffic["rejectedPerSecond"])),
     ]);
+    if !client.options.ephemeral {
+        fields.extend([
+            ("Completed per second", decimal(&traffic["completedPerSecond"])),
+            ("Failed per second", decimal(&traffic["failedPerSecond"])),
+            ("Last error", at("/lastError/message")),
+            ("Last error at", at("/lastError/timestamp")),
+        ]);
+    }
     output::fields(fields)?;
     print_options(&queue["options"])
 }
@@ -236,7 +245,7 @@ pub(super) fn show_group(client: &Client, queue: &str, group: &str) -> CliResult
     let at = |pointer: &str| output::cell(json::at(&response, pointer));
     let time = |pointer: &str| json::decode(&response, pointer).map(output::seconds);
     output::fields([
-        ("Group", group.to_owned()),
+        ("Group", output::group_label(group.to_owned())),
         ("Queue", queue.to_owned()),
         ("State", at("/state")),
         ("Pending messages", at("/totalLag")),

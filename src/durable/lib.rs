@@ -38,5 +38,6 @@ pub mod storage;
 
 mod cache;
 mod expiry;
+mod failures;
 mod queue_meter;
 mod state;

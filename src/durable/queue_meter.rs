@@ -10,6 +10,7 @@ use hashbrown::{DefaultHashBuilder, HashMap};
 use hashlink::LinkedHashMap;
 use uuid::Uuid;
 
+use crate::failures::{ConsumerError, Failures, Outcomes};
 use crate::types::QueueName;
 use queen_metrics::{QueueTraffic, lock};
 
@@ -43,6 +44,10 @@ pub(crate) enum ConsumerEvent {
     Released {
         lease_id: Uuid,
     },
+    Finished {
+        group_id: i64,
+        outcomes: Outcomes,
+    },
 }
 
 /// The events of one queue in one batch.
@@ -53,6 +58,12 @@ pub(crate) struct QueueEvents {
     pub(crate) queue_id: Option<i64>,
     pub(crate) traffic: QueueTraffic,
     pub(crate) consumers: Vec<ConsumerEvent>,
+}
+
+impl QueueEvents {
+    pub(crate) fn add_outcomes(&mut self, group_id: i64, outcomes: Outcomes) {
+        self.consumers.push(ConsumerEvent::Finished { group_id, outcomes });
+    }
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +81,7 @@ struct Counts {
     /// The time of the last pop, by group id.
     polled_us: HashMap<i64, i64>,
     labels: Vec<Labels>,
+    failures: Failures,
 }
 
 impl Counts {
@@ -94,6 +106,11 @@ impl Counts {
                     self.leases.remove(&lease_id);
                 }
             },
+            ConsumerEvent::Finished { group_id, outcomes } => {
+                self.traffic.completed += outcomes.completed;
+                self.traffic.failed += outcomes.failed;
+                self.failures.record(group_id, outcomes, now_us);
+            }
             ConsumerEvent::Discovered(_) | ConsumerEvent::Leased { .. } => {}
         }
     }
@@ -133,8 +150,7 @@ impl QueueMeter {
         let Some(queue_id) = events.queue_id else {
             return;
         };
-        let index = self.hasher.hash_one(&events.queue) as usize % STRIPES;
-        let mut stripe = lock(&self.stripes[index]);
+        let mut stripe = lock(self.stripe(&events.queue));
         // This also moves an existing entry to the back.
         let counts = stripe.entry(events.queue).or_insert_with(Counts::default);
         if counts.queue_id != queue_id {
@@ -150,12 +166,28 @@ impl QueueMeter {
         }
     }
 
+    fn stripe(&self, queue: &QueueName) -> &Mutex<LinkedHashMap<QueueName, Counts>> {
+        &self.stripes[self.hasher.hash_one(queue) as usize % STRIPES]
+    }
+
+    pub(crate) fn is_failing(&self, queue: &QueueName, group_id: i64) -> bool {
+        lock(self.stripe(queue))
+            .get(queue)
+            .is_some_and(|counts| counts.failures.is_failing(group_id))
+    }
+
+    pub(crate) fn last_error(&self, queue: &QueueName, queue_id: i64) -> Option<ConsumerError> {
+        let stripe = lock(self.stripe(queue));
+        stripe.get(queue).filter(|counts| counts.queue_id == queue_id)?.failures.last_error.clone()
+    }
+
     /// Calls `visit` for each queue, without holding a lock.
     pub(crate) fn visit(&self, now_us: i64, mut visit: impl FnMut(QueueReading)) {
         let mut readings = Vec::new();
         for stripe in &self.stripes {
             lock(stripe).retain(|queue, counts| {
                 counts.remove_stale_consumers(now_us);
+                counts.failures.remove_ended_series(now_us);
                 readings.push(QueueReading {
                     queue: queue.clone(),
                     traffic: counts.traffic,

@@ -10,6 +10,10 @@ pub struct QueueTraffic {
     pub pushed: u64,
     /// Deliveries to consumers, including repeated ones.
     pub popped: u64,
+    /// Durable messages that acks have completed.
+    pub completed: u64,
+    /// Deliveries of durable messages that have failed.
+    pub failed: u64,
     /// Messages refused because of a limit.
     pub rejected: u64,
     /// Messages lost to a size limit, a TTL or the retry limit.
@@ -66,6 +70,8 @@ impl AddAssign for QueueTraffic {
     fn add_assign(&mut self, other: QueueTraffic) {
         self.pushed += other.pushed;
         self.popped += other.popped;
+        self.completed += other.completed;
+        self.failed += other.failed;
         self.rejected += other.rejected;
         self.dropped += other.dropped;
         self.dedup_misses += other.dedup_misses;

@@ -18,7 +18,7 @@ const DURABLE_LAYERS: &[&str] = &[
     "disk_reserve",
     "storage",
     "meter queue_meter clock",
-    "types",
+    "types failures",
 ];
 
 /// The layers of `server`, likewise.

@@ -14,7 +14,7 @@ use super::{Cancellation, QueryConfig, QueryError, QueryResult};
 use crate::status::{EngineStatus, PopSource};
 use crate::storage::Params;
 use crate::storage::cipher::{AssociatedData, PayloadCipher};
-use crate::types::{PayloadError, QueueOptions, Record};
+use crate::types::{PayloadError, QueueName, QueueOptions, Record};
 use queen_metrics::{MessageRates, Window, lock, unix_now_us};
 use queen_postgres::DbError;
 use queen_types::limits::QUERY_STATEMENT_TIMEOUT_MS;
@@ -49,6 +49,11 @@ impl QueryContext<'_> {
     /// The requesting tenant as an SQL parameter. Every query must restrict its rows to this tenant.
     pub(crate) fn tenant_uuid(&self) -> Uuid {
         self.tenant.as_uuid()
+    }
+
+    /// A queue of the requesting tenant.
+    pub(crate) fn queue_name(&self, name: &str) -> QueueName {
+        QueueName { tenant: self.tenant, name: name.into() }
     }
 
     /// Payload bytes after which a fetch or listing ends.

@@ -22,6 +22,7 @@ use super::settle::{
     AckItem, AckTime, FailedMessage, LeaseCheck, Settled, renew, renewal, retry_window_ms, settle,
 };
 use crate::cache::{CursorRef, Load, PartitionRef};
+use crate::failures::Outcomes;
 use crate::storage::cipher::AssociatedData;
 use crate::storage::lease_id::lease_scope;
 use crate::storage::{CursorState, NewDeadLetter, SegmentRead};
@@ -56,6 +57,24 @@ pub(crate) struct CursorUpdate {
     error: Option<Box<str>>,
     /// The cursors of the lease, if these acks renew it.
     renewed: Vec<CursorRef>,
+    counts: Outcomes,
+}
+
+/// Counts the effect of one cursor's acks for the queue's statistics.
+fn count_outcomes(before: &CursorState, acks: &[&Ack], settled: &Settled) -> Outcomes {
+    let mut counts = Outcomes::default();
+    let mut given_up = u64::from(settled.is_exhausted);
+    for (ack, result) in acks.iter().zip(&settled.outcomes) {
+        if result.error.is_none() && matches!(ack.status, AckStatus::Failed | AckStatus::DeadLetter)
+        {
+            counts.failed += 1;
+            counts.error = counts.error.or_else(|| ack.error.clone());
+            given_up += u64::from(ack.status == AckStatus::DeadLetter && !result.is_redelivered);
+        }
+    }
+    // An ack also completes the messages before its own.
+    counts.completed = settled.state.committed.abs_diff(before.committed).saturating_sub(given_up);
+    counts
 }
 
 impl ValidatedAcks {
@@ -135,6 +154,7 @@ impl Planner<'_> {
                 let settled = self.settle_cursor(cursor, &own, &required, is_batch_failure)?;
                 let conflated = self.count_conflated(cursor, &settled);
                 let before = self.cache.cursor(cursor);
+                let counts = count_outcomes(&before, &own, &settled);
                 let renewed = match renewal(&before, &settled, time) {
                     Some(lease_id) if renewed_leases.insert(lease_id) => {
                         self.live_lease(lease_id)?
@@ -162,6 +182,7 @@ impl Planner<'_> {
                     is_exhausted: settled.is_exhausted,
                     error: settled.error,
                     renewed,
+                    counts,
                 };
                 Ok(Some((update, settled.failed)))
             }))?;
@@ -352,7 +373,10 @@ impl Planner<'_> {
 
     pub(crate) fn apply_acks(&mut self, updates: Vec<CursorUpdate>) {
         let mut all_renewed = Vec::new();
-        for CursorUpdate { cursor, state, dead_letters, is_exhausted, error, renewed } in updates {
+        for CursorUpdate { cursor, state, dead_letters, is_exhausted, error, renewed, counts } in
+            updates
+        {
+            self.events(cursor.partition.queue).add_outcomes(cursor.group_id, counts);
             all_renewed.extend(renewed.into_iter().map(|other| (other, state.acked_us)));
             let is_dropped = is_exhausted && dead_letters.is_empty();
             self.events(cursor.partition.queue).traffic.dropped += u64::from(is_dropped);

@@ -13,6 +13,7 @@ use super::crashes;
 use super::planner::{Plan, Planner};
 use super::settle::{self, FailedMessage};
 use crate::cache::CursorRef;
+use crate::failures::Outcomes;
 use crate::types::DeadLetterReason;
 
 impl Planner<'_> {
@@ -39,6 +40,8 @@ impl Planner<'_> {
             && let Some(record) = self.read_one(cursor.partition, offset)?
         {
             self.reserve_expiry_work(cursor.partition.queue)?;
+            let outcomes = Outcomes { completed: 0, failed: 1, error: Some(error.as_str().into()) };
+            self.events(cursor.partition.queue).add_outcomes(cursor.group_id, outcomes);
             let failure = FailedMessage {
                 offset,
                 error,

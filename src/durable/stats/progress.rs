@@ -1,6 +1,6 @@
 //! Loads the lag and progress of consumer groups, and derives their state.
 //!
-//! The state depends only on stored rows, so it is right as soon as a broker has started.
+//! Except for `Failing`, the state depends only on stored rows, so it is right as soon as a broker has started.
 
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ pub enum GroupState {
     /// In some partition, messages were delivered and none was acked for `QUEEN_STALL_MS`. A first
     /// delivery may also use all of its lease, without extensions.
     Stuck,
+    /// At least five deliveries in a row have failed, the last of them within five minutes.
+    Failing,
     /// Messages have been available for that long, and the group has received none.
     Idle,
     /// The group makes progress, but a message has been available for five times as long.
@@ -95,12 +97,14 @@ pub(crate) struct GroupStats {
     pub(crate) conflation: bool,
     /// How long the queue withholds a new message from consumers.
     delay_us: i64,
+    is_failing: bool,
     pub(crate) totals: GroupTotals,
     pub(crate) sampling: Option<Sampling>,
 }
 
 impl GroupStats {
     fn from_row(row: &Row, context: &mut QueryContext<'_>) -> QueryResult<GroupStats> {
+        let queue = context.queue_name(row.try_get("queue")?);
         let mut group = GroupStats {
             name: row.try_get("name")?,
             queue: row.try_get("queue")?,
@@ -109,6 +113,7 @@ impl GroupStats {
             created_us: row.try_get("created_us")?,
             conflation: row.try_get("conflation")?,
             delay_us: row.try_get("delay_us")?,
+            is_failing: context.engine().1.queue_meter.is_failing(&queue, row.try_get("id")?),
             totals: GroupTotals::from_row(row)?,
             sampling: None,
         };
@@ -140,7 +145,8 @@ impl Progress {
     pub(crate) fn of(group: &GroupStats, stall: Duration) -> Progress {
         let totals = &group.totals;
         if totals.lag == 0 {
-            return Progress { state: GroupState::Stable, no_progress: Duration::ZERO };
+            let state = if group.is_failing { GroupState::Failing } else { GroupState::Stable };
+            return Progress { state, no_progress: Duration::ZERO };
         }
         let since = |time_us: i64| duration(totals.now_us - time_us);
         let unacked = totals.blocking.and_then(Blocking::unacked_us).map(since);
@@ -156,7 +162,9 @@ impl Progress {
         let is_idle = no_progress >= stall && since(totals.delivered_us) >= stall && !is_partial;
         // Nor is the time that a job has taken so far, if its lease allows for that.
         let running = totals.running_us.map(since);
-        let state = if is_idle && running.is_none() {
+        let state = if group.is_failing {
+            GroupState::Failing
+        } else if is_idle && running.is_none() {
             GroupState::Idle
         } else if available.saturating_sub(running.unwrap_or_default()) > stall * LAGGING_FACTOR {
             GroupState::Lagging

@@ -78,7 +78,7 @@ fn is_data_error(error: &QueryError) -> bool {
     )
 }
 
-/// A consumer group of one queue that is stuck, idle or lagging.
+/// A consumer group of one queue that is not stable.
 #[derive(Clone, Debug)]
 pub struct TroubledGroup {
     pub queue: String,

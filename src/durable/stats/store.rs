@@ -7,6 +7,7 @@ use serde::Serialize;
 use tokio_postgres::Row;
 
 use super::large::Sampling;
+use crate::failures::ConsumerError;
 use crate::query::samples::QueueSample;
 use crate::query::totals::{Lag, QueueTotals};
 use crate::query::{QueryContext, QueryResult, check_row_limit, queue_options};
@@ -93,6 +94,7 @@ pub(super) struct QueueStats {
     pub(super) expired: ExpiredCounts,
     /// Number of long polls that are waiting on this queue by name.
     pub(super) waiting: usize,
+    pub(super) last_error: Option<ConsumerError>,
     /// Age of the oldest pending message. Zero unless [`QueueSelector::with_time_lag`] is set.
     pub(super) time_lag_us: Lag,
     /// Number of pending messages per partition.
@@ -226,6 +228,11 @@ impl QueueStats {
             bytes: totals.bytes,
             expired: expired_counts_of(row)?,
             waiting: context.waiting_pops(name),
+            last_error: context
+                .engine()
+                .1
+                .queue_meter
+                .last_error(&context.queue_name(name), row.try_get("id")?),
             leases: totals.leases,
             time_lag_us: totals.time_lag_us,
             offset_lag: totals.pending,

@@ -145,6 +145,10 @@ export function activityStats(row) {
     Consumers: row.consumers,
     "Pushed/s": rounded(row.pushedPerSecond),
     "Popped/s": rounded(row.poppedPerSecond),
+    ...(row.class === "durable" && {
+      "Completed/s": number(row.completedPerSecond),
+      "Failed/s": number(row.failedPerSecond, "bad"),
+    }),
     Rejected: totalAndRate(row, "rejected", "bad"),
     Dropped: totalAndRate(row, "dropped", "warning"),
     ...(row.waitMs != null && { "Mean wait": duration(row.waitMs) }),
@@ -159,6 +163,7 @@ export function History({ activity: { data, error } }) {
   const charts = {
     "Pending messages": { series: { pending: (point) => point.lag } },
     "Messages/s": rateChart(["pushed", "popped", "rejected", "dropped"]),
+    ...(data.class === "durable" && { "Jobs/s": rateChart(["completed", "failed"]) }),
     Consumers: { series: { consumers: (point) => point.consumers } },
     ...(points.some((point) => point.waitMs != null) && { "Mean wait for a consumer": wait }),
   };

@@ -26,6 +26,7 @@ const PROBLEMS = {
   overloaded_service: { label: "Overloaded", page: servicePage, list: serviceList },
   lost_messages: { label: "Lost messages", page: (item) => url`#/topics/${item.queue}`, list: () => "#/topics" },
   stuck_group: { label: "Stuck group", page: groupPage, list: () => "#/groups" },
+  failing_group: { label: "Failing jobs", page: queuePage, list: () => "#/groups" },
   full_queue: { label: "Full queue", page: queuePage, list: queueList },
   rejected_pushes: { label: "Rejected pushes", page: queuePage, list: queueList },
   full_dedup_cache: { label: "Full dedup cache", page: queuePage, list: queueList },

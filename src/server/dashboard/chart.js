@@ -7,6 +7,7 @@ const COLORS = ["#3b82f6", "#10b981", "#8b5cf6", "#06b6d4", "#64748b", "#84cc16"
 /** Red and amber are reserved for these series. */
 const FAILURE_COLORS = {
   errors: "#ef4444",
+  failed: "#ef4444",
   failures: "#ef4444",
   lost: "#ef4444",
   rejected: "#ef4444",

@@ -15,6 +15,9 @@ const cell = (value) =>
     ? html`<span class="name" title=${value}>${value}</span>`
     : format(value);
 
+/** Pops without a group share one with a reserved name. */
+export const groupLabel = (name) => (name === "__QUEUE_MODE__" ? "(default)" : name);
+
 export const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 
 /** The warnings of a response, or of the items of a push response. */

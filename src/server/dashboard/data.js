@@ -3,7 +3,7 @@
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { call, get, url, useEvent, withQuery } from "./api.js";
 import { DELETE, MatchingAction, REPLAY, SelectedAction } from "./bulk.js";
-import { Action, Header, Listing, Payload, counted, time, useSearch } from "./components.js";
+import { Action, Header, Listing, Payload, counted, groupLabel, time, useSearch } from "./components.js";
 
 /** The broker lists only this many of the newest messages. */
 const MESSAGES_MAX = 2000;
@@ -83,7 +83,7 @@ export function DeadLetters({ queue }) {
     load=${(page) => get(withQuery("dlq", { ...filter, ...page }))}
     above=${toolbar}
     selection=${{ rows: selected, set: setSelected }}
-    columns=${{ Failed: (row) => time(row.failedAt), ...(queue ? { Partition: "partition" } : { "Queue and partition": source }), Group: "consumerGroup", "Error and payload": failure }}
+    columns=${{ Failed: (row) => time(row.failedAt), ...(queue ? { Partition: "partition" } : { "Queue and partition": source }), Group: (row) => groupLabel(row.consumerGroup), "Error and payload": failure }}
     actions=${deadLetterActions}
     empty=${isFiltered ? "No dead letters match the filters." : "No dead letters."} />`;
 }

@@ -2,7 +2,7 @@
 
 import { html } from "./vendor/preact.js";
 import { call, get, url, usePolling, withQuery } from "./api.js";
-import { Action, Header, Listing, Payload, Pending, Stats, ago, duration, time } from "./components.js";
+import { Action, Header, Listing, Payload, Pending, Stats, ago, duration, groupLabel, time } from "./components.js";
 
 /** Worst first. */
 const STATES = {
@@ -10,6 +10,7 @@ const STATES = {
     tone: "critical",
     meaning: "Messages are delivered but not acknowledged. Fix the worker, or seek past the blocking message.",
   },
+  Failing: { tone: "warning", meaning: "All recent jobs have failed. The page of the queue has the last error." },
   Idle: {
     tone: "warning",
     meaning: "Messages are pending, but no worker pops them. Start a worker, or delete the group if it is unused.",
@@ -35,7 +36,7 @@ function Seek({ queueName, name }) {
     return call("POST", url`consumer-groups/${name}/queues/${queueName}/seek`, target[position]);
   };
   return html`<${Action} label="Seek" destructive run=${run}>
-    <p>The group <b>${name}</b> will skip or repeat messages, and lose its leases.</p>
+    <p>The group <b>${groupLabel(name)}</b> will skip or repeat messages, and lose its leases.</p>
     <label>Position<select name="position">
       <option value="start">Oldest message</option><option value="end">After the newest message</option><option value="time">The time below</option>
     </select></label>
@@ -49,7 +50,7 @@ function Delete({ queueName, name }) {
     if (location.hash.startsWith("#/groups/")) location.hash = "#/groups";
   }
   return html`<${Action} label="Delete" destructive run=${run}>
-    <p>The group <b>${name}</b> will lose its position in <b>${queueName}</b>, and will no longer delay retention.</p>
+    <p>The group <b>${groupLabel(name)}</b> will lose its position in <b>${queueName}</b>, and will no longer delay retention.</p>
     <p class="muted">Stop its workers first, because a pop creates the group again.</p>
   <//>`;
 }
@@ -58,7 +59,7 @@ function Delete({ queueName, name }) {
 function Skip({ queueName, name, blocking }) {
   const path = url`consumer-groups/${name}/queues/${queueName}/partitions/${blocking.partition}/seek`;
   return html`<${Action} label="Skip message" destructive run=${() => call("POST", path, { offset: blocking.offset + 1 })}>
-    <p>The group <b>${name}</b> will not process <b>${blocking.transactionId}</b>, and continues with the next message of
+    <p>The group <b>${groupLabel(name)}</b> will not process <b>${blocking.transactionId}</b>, and continues with the next message of
       the partition <b>${blocking.partition}</b>.</p>
   <//>`;
 }
@@ -66,7 +67,7 @@ function Skip({ queueName, name, blocking }) {
 export const Groups = ({ queue }) => html`<${Listing} byOffset
   load=${(page) => get(withQuery("consumer-groups", { queue, ...page })).then(worstFirst)}
   columns=${{
-    Group: (row) => html`<a href=${url`#/groups/${row.name}/${row.queueName}`}>${row.name}</a>`,
+    Group: (row) => html`<a href=${url`#/groups/${row.name}/${row.queueName}`}>${groupLabel(row.name)}</a>`,
     ...(!queue && { Queue: queueLink }),
     State: state,
     Pending: "totalLag",
@@ -95,7 +96,7 @@ function Blocking({ group }) {
 
 export function Group({ name, tab: queue }) {
   const { data, error } = usePolling(() => get(url`consumer-groups/${name}/queues/${queue}`), [queue]);
-  if (!data) return html`<${Header} title=${name} /><${Pending} error=${error} />`;
+  if (!data) return html`<${Header} title=${groupLabel(name)} /><${Pending} error=${error} />`;
   const stats = {
     State: state(data),
     Pending: data.totalLag,
@@ -104,7 +105,7 @@ export function Group({ name, tab: queue }) {
     "Last ack": ago(data.lastAckAt),
     Leases: data.members,
   };
-  return html`<${Header} title=${html`${name} <span class="muted">on</span> ${queueLink(data)}`}><${Seek} ...${data} /><${Delete} ...${data} /><//>
+  return html`<${Header} title=${html`${groupLabel(name)} <span class="muted">on</span> ${queueLink(data)}`}><${Seek} ...${data} /><${Delete} ...${data} /><//>
     <${Stats} values=${stats} />
     <p class="card">${STATES[data.state]?.meaning}</p>
     <section class="stack">${data.blocking && html`<${Blocking} group=${data} />`}</section>`;

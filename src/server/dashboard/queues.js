@@ -3,7 +3,7 @@
 import { html } from "./vendor/preact.js";
 import { History, QueueList, activityStats, loadActivity } from "./activity.js";
 import { call, get, parseJson, url, usePolling, withQuery } from "./api.js";
-import { Action, Header, Links, Listing, Pending, Stats, time, useSearch } from "./components.js";
+import { Action, Header, Links, Listing, Pending, Stats, ago, groupLabel, time, useSearch } from "./components.js";
 import { DeadLetters, Messages, Timers } from "./data.js";
 import { Groups } from "./groups.js";
 import { Configure, Purge } from "./options.js";
@@ -29,6 +29,7 @@ const CLASSES = {
         ...Object.fromEntries(counts),
         Bytes: row.retainedBytes,
         ...(row.statsAge !== undefined && { "Age of counts (s)": row.statsAge }),
+        lastError: row.lastError,
       };
     },
     push: (item) => call("POST", "push", { items: [item] }),
@@ -65,11 +66,11 @@ const CLASSES = {
         }),
       Groups: ({ queue }) =>
         arrayListing(queue, "groups", {
-          columns: { Group: "group", Ready: "pending", Skipped: "skipped" },
+          columns: { Group: (row) => groupLabel(row.group), Ready: "pending", Skipped: "skipped" },
           actions: ({
             group,
           }) => html`<${Action} label="Delete" destructive run=${() => call("DELETE", url`ephemeral/queues/${queue}/groups/${group}`)}>
-          <p>The group <b>${group}</b> will lose its pending messages.</p><//>`,
+          <p>The group <b>${groupLabel(group)}</b> will lose its pending messages.</p><//>`,
           empty: "No consumer groups. A group is created by its first pop.",
         }),
     },
@@ -98,6 +99,7 @@ export function Queue({ section, name, tab = "History" }) {
   const { data, error } = usePolling(() => load(name));
   const activity = usePolling(() => loadActivity(section, name));
   if (!data) return html`<${Header} title=${name} /><${Pending} error=${error} />`;
+  const { lastError, ...counts } = data;
   const links = Object.keys(tabs).map((label) => [label, url`#/${section}/${name}/${label}`]);
   return html`<${Header} title=${name}>
       <${Push} section=${section} queue=${name} />
@@ -107,7 +109,8 @@ export function Queue({ section, name, tab = "History" }) {
         <p>The queue <b>${name}</b> will be deleted with all its messages and groups.</p>
       <//>
     <//>
-    <${Stats} values=${{ ...data, ...activityStats(activity.data) }} />
+    <${Stats} values=${{ ...counts, ...activityStats(activity.data) }} />
+    ${lastError && html`<dl class="card fields"><dt>Last error, ${ago(lastError.timestamp)}</dt><dd class="bad">${lastError.message}</dd></dl>`}
     <${Links} label="Queue" links=${Object.fromEntries(links)} current=${tab} />
     <${Object.hasOwn(tabs, tab) ? tabs[tab] : History} queue=${name} activity=${activity} />`;
 }

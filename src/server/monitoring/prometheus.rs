@@ -295,11 +295,15 @@ fn backlog(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
 
 fn traffic(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
     let all = [("durable", &sample.durable), ("ephemeral", &sample.ephemeral)];
-    let ephemeral = &all[1..];
+    let (durable, ephemeral) = all.split_at(1);
     let family = out.counter("queen_queue_pushed", "Messages accepted");
     add_queues(family, &all, naming, |queue| queue.traffic.pushed);
     let family = out.counter("queen_queue_popped", "Deliveries to consumers");
     add_queues(family, &all, naming, |queue| queue.traffic.popped);
+    let family = out.counter("queen_queue_completed", "Messages completed by an ack");
+    add_queues(family, durable, naming, |queue| queue.traffic.completed);
+    let family = out.counter("queen_queue_failed", "Deliveries that failed");
+    add_queues(family, durable, naming, |queue| queue.traffic.failed);
     let family = out.counter("queen_queue_rejected", "Messages refused");
     add_queues(family, &all, naming, |queue| queue.traffic.rejected);
     let family = out.counter("queen_queue_dropped", "Messages lost to a limit or a TTL");

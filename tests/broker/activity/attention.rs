@@ -73,6 +73,48 @@ fn first_response_names_the_problems_worst_first() {
 }
 
 #[test]
+fn failing_jobs_are_reported_until_one_succeeds() {
+    // The group must not count as stuck.
+    let cluster = start_cluster(Database::create(), &[("QUEEN_STALL_MS", "3600000")]);
+    let [_leader, follower] = &cluster.brokers;
+    let tenant = Tenant::on(follower);
+    tenant.configure(json!({"retryLimit": 100_000, "retryDelay": 0}));
+    let run = |group: &str, status: &str| {
+        push_durable(&tenant, "q", 1);
+        let query = format!("consumerGroup={group}&subscriptionMode=all&batch=1");
+        let message = tenant.pop("q", &query)[0].take();
+        let ack = json!({
+            "type": "ack", "consumerGroup": group, "status": status, "error": "card declined",
+            "partitionId": message["partitionId"], "transactionId": message["transactionId"],
+        });
+        assert_eq!(
+            tenant.post("transaction", json!({"operations": [ack]})).expect(200)["success"],
+            true
+        );
+    };
+    let state =
+        |group: &str| tenant.get(&format!("consumer-groups/{group}/queues/q"))["state"].take();
+    for status in ["retry", "failed", "dlq", "failed", "dlq"] {
+        run("broken", status);
+    }
+    assert_eq!(state("broken"), "Stable");
+    poll(&tenant, "queues?queue=q", |list| {
+        run("broken", "failed");
+        run("healthy", "completed");
+        ["completedPerSecond", "failedPerSecond"]
+            .iter()
+            .all(|rate| list["queues"][0][rate].as_f64() > Some(0.0))
+    });
+    assert_eq!(["broken", "healthy"].map(state), ["Failing", "Stable"]);
+    assert_eq!(tenant.get("resources/queues/q")["lastError"]["message"], "card declined");
+    let list = poll(&tenant, "attention", |list| has_kind(list, "failing_group"));
+    assert!(column(&list["items"], "group").contains(&"broken"), "{list}");
+
+    run("broken", "completed");
+    poll(&tenant, "attention", |list| !has_kind(list, "failing_group"));
+}
+
+#[test]
 fn group_that_consumes_too_slowly_is_lagging() {
     let fixture = start(SETTINGS);
     let tenant = Tenant::on(&fixture.broker);

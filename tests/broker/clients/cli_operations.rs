@@ -73,6 +73,30 @@ fn stuck_group_is_found_and_purged() {
 }
 
 #[test]
+fn failing_default_group_is_shown_with_its_error() {
+    let database = Database::create();
+    let broker = on_database(&database).start();
+    let (shell, mut client) = (Shell::at(&broker), broker.plain_client());
+    shell.run(&[("queue configure q retryLimit=0", 0, ""), ("push q < 1\n2\n3\n4\n5", 0, "")]);
+    for _ in 0..5 {
+        let message = &client.get("/api/v1/pop/queue/q?batch=1").expect(200)["messages"][0];
+        let ack = json!({
+            "transactionId": message["transactionId"], "partitionId": message["partitionId"],
+            "status": "failed", "error": "card\u{1b}declined",
+        });
+        client.post("/api/v1/ack", &ack).expect(200);
+    }
+    wait_for(&shell, "status", "The default group has failed all of its recent jobs");
+    shell.run(&[
+        ("group list", 0, "(default)"),
+        ("group show q", 0, "Failing"),
+        ("queue show q", 0, "card declined"),
+        ("queue show q", 0, "Failed per second"),
+        ("group delete q (default) -y", 0, "Deleted"),
+    ]);
+}
+
+#[test]
 fn queues_are_ranked_searched_and_purged() {
     let broker = BrokerBuilder::any().start();
     let shell = Shell::at(&broker);

@@ -55,10 +55,12 @@ fn post(client: &mut Client, path: &str, body: Value) {
 
 /// Leaves queue `q` with one dead letter and two unconsumed messages.
 fn use_durable_queue(client: &mut Client) {
-    post(client, "push", json!({"items": vec![json!({"queue": "q"}); 3]}));
-    let message = &client.get("/api/v1/pop/queue/q?batch=1").expect(200)["messages"][0];
-    let ack = json!({"transactionId": message["transactionId"], "partitionId": message["partitionId"], "status": "dlq"});
-    post(client, "ack", ack);
+    post(client, "push", json!({"items": vec![json!({"queue": "q"}); 4]}));
+    for status in ["completed", "dlq"] {
+        let message = &client.get("/api/v1/pop/queue/q?batch=1").expect(200)["messages"][0];
+        let ack = json!({"transactionId": message["transactionId"], "partitionId": message["partitionId"], "status": status});
+        post(client, "ack", ack);
+    }
 }
 
 /// Fills a queue, has a push to it rejected, and lets the lease of its message expire, so that its group is stuck.
@@ -306,7 +308,7 @@ fn series_and_queue_names_are_private_to_the_tenant() {
             let sum = |rate: &str| -> f64 {
                 body[key].as_array().unwrap().iter().filter_map(|point| point[rate].as_f64()).sum()
             };
-            ["pushedPerSecond", "poppedPerSecond", "ackedPerSecond"].map(sum) == [3.0, 1.0, 1.0]
+            ["pushedPerSecond", "poppedPerSecond", "ackedPerSecond"].map(sum) == [4.0, 2.0, 2.0]
         });
         assert_eq!(other.get(&path).expect(200)[key], json!([]));
     }

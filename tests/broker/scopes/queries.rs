@@ -32,7 +32,7 @@ fn populate(admin: &Tenant, queue: &str) -> Ids {
     });
     let trace = with(id.clone(), json!({"traceNames": ["t", queue], "data": 1}));
     admin.post("traces", trace).expect(201);
-    let ack = with(id, json!({"leaseId": message["leaseId"], "status": "dlq"}));
+    let ack = with(id, json!({"leaseId": message["leaseId"], "status": "dlq", "error": "bad"}));
     admin.post("ack", ack).expect(200);
     admin.batch("timers", json!([with(schedule("k", HOUR_MS), json!({"queue": queue}))]));
     admin.write(with(put("k", 1), json!({"ns": queue})));
@@ -126,6 +126,10 @@ fn reading_contents_needs_consume() {
         assert_denied(&response, path);
         assert!(!response.text().contains(HIDDEN), "{path}");
     }
+    let last_error =
+        |client: &Tenant| client.get(&format!("resources/queues/{VISIBLE}"))["lastError"].take();
+    assert_eq!(last_error(&consumer)["message"], "bad");
+    assert!(others.iter().all(|other| last_error(other).is_null()));
     for (path, total) in [("messages", 2), ("dlq", 1), ("traces/names", 2), ("traces/by-name/t", 1)]
     {
         assert_eq!(consumer.get(path)["total"], total, "{path}");

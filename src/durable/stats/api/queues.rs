@@ -4,6 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::seconds;
+use crate::failures::ConsumerError;
 use crate::query::api::{
     AsString, NameFilter, NextPage, Page, PageQuery, Pagination, Param, error_response, parse_name,
 };
@@ -231,14 +232,19 @@ struct QueueDetail<'a> {
     #[serde(flatten)]
     page: PartitionPage,
     options: OptionsView,
+    /// The last error that a consumer reported to this leader. Needs the permission to consume.
+    #[serde(rename = "lastError", skip_serializing_if = "Option::is_none")]
+    last_error: Option<&'a ConsumerError>,
 }
 
 /// `GET /api/v1/resources/queues/{queue}`: a queue with its options and partitions.
 pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
-    query_queue(request, Page::parse(request, READ_ROWS_MAX)?, None, |stats, page| {
+    let contents = NameFilter::contents(request);
+    query_queue(request, Page::parse(request, READ_ROWS_MAX)?, None, move |stats, page| {
+        let last_error = stats.last_error.as_ref().filter(|_| contents.allows(&stats.name));
         let fields = QueueSummary::from(stats).fields;
         let options = OptionsView::from(&stats.options);
-        Ok(JsonResponse::ok(&QueueDetail { fields, page, options }))
+        Ok(JsonResponse::ok(&QueueDetail { fields, page, options, last_error }))
     })
 }
 

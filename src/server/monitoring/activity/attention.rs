@@ -33,6 +33,7 @@ pub(super) enum Kind {
     ServiceTimeouts,
     OverloadedService,
     StuckGroup,
+    FailingGroup,
     FullQueue,
     RejectedPushes,
     LostMessages,

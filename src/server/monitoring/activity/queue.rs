@@ -28,6 +28,11 @@ pub(super) struct Rates {
     pub(super) pushed_per_second: f64,
     /// Includes redeliveries.
     pub(super) popped_per_second: f64,
+    /// This and the next rate count the acks of a durable queue.
+    #[serde(default)]
+    completed_per_second: f64,
+    #[serde(default)]
+    failed_per_second: f64,
     rejected_per_second: f64,
     dropped_per_second: f64,
     /// The mean time from push to delivery, in an ephemeral queue. Null without deliveries.
@@ -46,6 +51,8 @@ impl Rates {
         Rates {
             pushed_per_second: rate(increase.pushed),
             popped_per_second: rate(increase.popped),
+            completed_per_second: rate(increase.completed),
+            failed_per_second: rate(increase.failed),
             rejected_per_second: rate(increase.rejected),
             dropped_per_second: rate(increase.dropped),
             wait_ms: increase.wait_us.checked_div(increase.waits).map(|us| us as f64 / 1e3),
@@ -137,6 +144,8 @@ fn increase(before: QueueTraffic, after: QueueTraffic) -> QueueTraffic {
     QueueTraffic {
         pushed: after.pushed.saturating_sub(before.pushed),
         popped: after.popped.saturating_sub(before.popped),
+        completed: after.completed.saturating_sub(before.completed),
+        failed: after.failed.saturating_sub(before.failed),
         rejected: after.rejected.saturating_sub(before.rejected),
         dropped: after.dropped.saturating_sub(before.dropped),
         dedup_misses: after.dedup_misses.saturating_sub(before.dedup_misses),
@@ -241,6 +250,8 @@ impl QueueActivity {
         }
         if increase.pushed
             + increase.popped
+            + increase.completed
+            + increase.failed
             + increase.rejected
             + increase.dropped
             + increase.dedup_misses

@@ -39,6 +39,7 @@ enum Problem<'a> {
     Service(ServiceProblem),
     LostMessages { per_second: u64 },
     Stuck { lag: u64, duration: Duration, attempts: u64 },
+    Failing { lag: u64 },
     Full { fill: f64, messages: u64, rejected: u64, largest: Option<&'a PartitionBacklog> },
     Rejected { messages: u64, has_consumers: bool },
     FullDedupCache { pushed_per_second: u64 },
@@ -122,6 +123,7 @@ fn group_problem(group: &TroubledGroup, stall: Duration) -> Option<Problem<'stat
     let TroubledGroup { lag, no_progress: duration, attempts, .. } = *group;
     match group.state {
         GroupState::Stuck => Some(Problem::Stuck { lag, duration, attempts }),
+        GroupState::Failing => Some(Problem::Failing { lag }),
         GroupState::Lagging => Some(Problem::Lagging { lag, age: group.oldest_age }),
         GroupState::Idle => Problem::no_consumers(lag, duration, stall),
         GroupState::Stable => None,
@@ -194,6 +196,7 @@ impl Finding<'_> {
                 (Warning, Kind::StuckGroup, lag)
             }
             Problem::Stuck { lag, .. } => (Critical, Kind::StuckGroup, lag),
+            Problem::Failing { lag } => (Warning, Kind::FailingGroup, lag),
             Problem::Full { fill, messages, rejected, .. } if rejected > 0 || fill >= 1.0 => {
                 (Critical, Kind::FullQueue, messages + rejected)
             }
@@ -239,6 +242,9 @@ impl Finding<'_> {
                 let retries = if attempts > 1 { &retries[..] } else { "" };
                 let duration = rounded(duration);
                 format!("{group} has made no progress for {duration}; {}.{retries}", pending(lag))
+            }
+            Problem::Failing { lag } => {
+                format!("{group} has failed all of its recent jobs; {}.", pending(lag))
             }
             Problem::Full { fill, messages, rejected, largest } => {
                 let messages = counted(messages, "message");
@@ -292,6 +298,9 @@ impl Finding<'_> {
             }
             Problem::Stuck { .. } => {
                 "Inspect the blocking message, then fix the worker or seek past it."
+            }
+            Problem::Failing { .. } => {
+                "Read the queue's last error, then fix the worker or its dependency."
             }
             Problem::Full { largest: Some(largest), .. } => largest.remedy(),
             Problem::Full { .. } => "Add consumers, raise the queue's limit, or purge it.",

@@ -13,6 +13,8 @@ use queen_types::{LogGroup, LogGroups};
 
 /// Timeout of a small commit. When it passes, the outcome is unknown and the term ends.
 pub(super) const COMMIT_TIMEOUT_MS: u64 = 2_000;
+/// Payload bytes after which a segment read stops, unless pops are limited to less.
+pub(super) const READ_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of prepared statements cached per connection.
 const STATEMENTS_MAX: usize = 512;
 pub(super) const LOAD_TIMEOUT_MS: u64 = 15_000;
@@ -67,7 +69,7 @@ impl Storage {
             clock: None,
             clock_offset_us: None,
             used_at: Instant::now(),
-            read_bytes: super::load::READ_BYTES_MAX,
+            read_bytes: READ_BYTES_MAX,
         };
         // Timeouts differ per statement. The session cancels a statement that exceeds its own.
         let sql = "SELECT set_config('statement_timeout', '0', false), set_config('queen.log_group', $1, false)";

@@ -12,7 +12,7 @@ use hashbrown::HashMap;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use super::connection::LOAD_TIMEOUT_MS;
+use super::connection::{LOAD_TIMEOUT_MS, READ_BYTES_MAX};
 use super::expiry::{ExpiredOffsets, ExpiryCheck, expired_counts_of};
 use super::lease_id::lease_scope;
 use super::*;
@@ -23,8 +23,6 @@ use queen_postgres::DbError;
 use queen_types::TenantId;
 use queen_types::limits::SPOOL_POSITIONS_MAX;
 
-/// Payload bytes after which a segment read stops, unless pops are limited to less.
-pub(super) const READ_BYTES_MAX: usize = 16 << 20;
 /// Bytes of each range that are read with priority, and the limit for read-ahead.
 const READ_SMALL_BYTES: i64 = 128 << 10;
 const DUE_TIMER_BYTES_MAX: i64 = 4 << 20;

@@ -3,14 +3,13 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::sync::{Arc, Weak};
 
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
 use tungstenite::protocol::frame::coding::{Control, OpCode};
 
-use crate::connector::Connector;
 use crate::data::{self, CALL, CANCEL, END, ERROR, FAILURE, GAP, MESSAGE, RECIPIENTS, REPLY};
 use crate::heartbeat::TICK_INTERVAL;
 use crate::outbox::{self, Outgoing};
@@ -24,6 +23,16 @@ const TURN_FRAMES: usize = 32;
 const TURN_BYTES: usize = 256 * 1024;
 const NORMAL_CLOSURE: u16 = 1000;
 
+/// An event that the task of a session reports.
+pub(crate) enum Event {
+    /// Another [`TICK_INTERVAL`] has passed.
+    Tick,
+    /// The session takes no new work. This is reported once.
+    Retired,
+}
+
+type OnEvent = Box<dyn Fn(Event) + Send + Sync>;
+
 /// A session whose `connect` has succeeded, and which is not in use yet.
 pub(crate) struct Opened {
     shared: Arc<Shared>,
@@ -36,10 +45,10 @@ pub(crate) struct Opened {
 
 impl Opened {
     /// Returns the session and its task, which the caller must spawn.
-    pub(crate) fn start(self, connector: Weak<Connector>) -> (Session, impl Future<Output = ()>) {
+    pub(crate) fn start(self, on_event: OnEvent) -> (Session, impl Future<Output = ()>) {
         let Opened { shared, reader, writer, seconds_left, .. } = self;
         let reason = "the client's runtime has shut down".to_owned();
-        let connection = Connection { shared: Arc::clone(&shared), connector, reason };
+        let connection = Connection { shared: Arc::clone(&shared), on_event, reason };
         (Session(shared), connection.run(reader, writer, seconds_left))
     }
 }
@@ -85,7 +94,7 @@ pub(crate) async fn open(
 /// Dropping it closes the session.
 struct Connection {
     shared: Arc<Shared>,
-    connector: Weak<Connector>,
+    on_event: OnEvent,
     /// Why the session has ended.
     reason: String,
 }
@@ -183,10 +192,8 @@ impl Connection {
     }
 
     fn retire(&self) {
-        if self.shared.retire()
-            && let Some(connector) = self.connector.upgrade()
-        {
-            connector.retire_session();
+        if self.shared.retire() {
+            (self.on_event)(Event::Retired);
         }
         self.shared.notify_members();
     }
@@ -200,9 +207,7 @@ impl Connection {
             }
             self.shared.state().heartbeat.tick();
             self.shared.has_output.notify_one();
-            if let Some(connector) = self.connector.upgrade() {
-                connector.refresh_token_if_due();
-            }
+            (self.on_event)(Event::Tick);
         }
     }
 

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::connection::Opened;
+use crate::connection::{Event, Opened};
 use crate::outbox::Outgoing;
 use crate::session::Session;
 use crate::tokens::Renewal;
@@ -117,7 +117,7 @@ impl Connector {
         }
     }
 
-    pub(crate) fn refresh_token_if_due(self: Arc<Self>) {
+    fn refresh_token_if_due(self: Arc<Self>) {
         if self.renewal.as_ref().is_some_and(|it| it.try_lock().is_ok_and(|it| it.is_due())) {
             tokio::spawn(async move { self.refresh_token().await });
         }
@@ -262,7 +262,13 @@ impl Connector {
     }
 
     fn install(self: &Arc<Self>, opened: Opened, used: &Credentials) -> Arc<Session> {
-        let (session, task) = opened.start(Arc::downgrade(self));
+        let connector = Arc::downgrade(self);
+        let on_event = move |event| match (connector.upgrade(), event) {
+            (Some(connector), Event::Tick) => connector.refresh_token_if_due(),
+            (Some(connector), Event::Retired) => connector.retire_session(),
+            (None, _) => {}
+        };
+        let (session, task) = opened.start(Box::new(on_event));
         notify(self.options.on_connected.as_ref());
         let mut state = self.state();
         if state.token != used.token
@@ -276,8 +282,8 @@ impl Connector {
         session
     }
 
-    /// Called once by the current session, when it takes no new work.
-    pub(crate) fn retire_session(&self) {
+    /// Called once for the current session, when it takes no new work.
+    fn retire_session(&self) {
         notify(self.options.on_disconnected.as_ref());
         let mut state = self.state();
         let session = state.session.take();

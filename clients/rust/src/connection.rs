@@ -38,7 +38,6 @@ pub(crate) struct Opened {
     shared: Arc<Shared>,
     reader: Reader,
     writer: Writer,
-    seconds_left: Arc<AtomicU32>,
     /// The broker is not a member of its cluster.
     pub(crate) is_detached: bool,
 }
@@ -46,10 +45,10 @@ pub(crate) struct Opened {
 impl Opened {
     /// Returns the session and its task, which the caller must spawn.
     pub(crate) fn start(self, on_event: OnEvent) -> (Session, impl Future<Output = ()>) {
-        let Opened { shared, reader, writer, seconds_left, .. } = self;
+        let Opened { shared, reader, writer, .. } = self;
         let reason = "the client's runtime has shut down".to_owned();
         let connection = Connection { shared: Arc::clone(&shared), on_event, reason };
-        (Session(shared), connection.run(reader, writer, seconds_left))
+        (Session(shared), connection.run(reader, writer))
     }
 }
 
@@ -63,7 +62,6 @@ pub(crate) async fn open(
     }
     let shared = Arc::new(Shared::new());
     let stream = broker.connect().await.map_err(failed)?;
-    let seconds_left = Arc::clone(&stream.seconds_left);
     let pinged = Arc::clone(&shared);
     let on_ping =
         move |payload| pinged.send(Outgoing::Message(OpCode::Control(Control::Pong), payload));
@@ -88,7 +86,7 @@ pub(crate) async fn open(
     let result = result.ok_or_else(|| failed(malformed()))?;
     let is_detached = result.detached;
     shared.state().outbox.max_message_bytes = result.into_connected()?;
-    Ok(Opened { shared, reader, writer, seconds_left, is_detached })
+    Ok(Opened { shared, reader, writer, is_detached })
 }
 
 /// Dropping it closes the session.
@@ -100,7 +98,8 @@ struct Connection {
 }
 
 impl Connection {
-    async fn run(mut self, reader: Reader, writer: Writer, seconds_left: Arc<AtomicU32>) {
+    async fn run(mut self, reader: Reader, writer: Writer) {
+        let seconds_left = Arc::clone(&reader.seconds_left);
         let Err(error) = tokio::select! {
             biased;
             result = self.write(writer) => result,

@@ -4,6 +4,8 @@
 //! move a large message several times, so messages are read and written in pieces here.
 
 use std::io::{self, Cursor};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tungstenite::client::IntoClientRequest;
@@ -12,8 +14,9 @@ use tungstenite::handshake::{derive_accept_key, machine::TryParse};
 use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
-use crate::transport::MonitoredStream;
+use crate::endpoint::Stream;
 
+const SILENCE_LIMIT_S: u32 = 6;
 const READ_BYTES: usize = 64 * 1024;
 /// Fewer bytes than this go through the read buffer, to share a system call with those that follow.
 const DIRECT_READ_BYTES_MIN: usize = 16 * 1024;
@@ -30,7 +33,7 @@ pub(crate) fn malformed() -> io::Error {
 
 /// Performs the handshake. `on_ping` receives the payload of each ping, which a pong must repeat.
 pub(crate) async fn open(
-    stream: MonitoredStream,
+    stream: Box<dyn Stream>,
     url: &str,
     on_ping: impl Fn(Vec<u8>) + Send + 'static,
 ) -> io::Result<(Reader, Writer)> {
@@ -41,6 +44,7 @@ pub(crate) async fn open(
     writer.flush().await?;
     let mut reader = Reader {
         stream: input,
+        seconds_left: Arc::new(AtomicU32::new(SILENCE_LIMIT_S)),
         buffer: Vec::with_capacity(READ_BYTES),
         start: 0,
         frame_bytes_left: 0,
@@ -65,7 +69,9 @@ pub(crate) async fn open(
 }
 
 pub(crate) struct Reader {
-    stream: ReadHalf<MonitoredStream>,
+    stream: ReadHalf<Box<dyn Stream>>,
+    /// Reset when bytes arrive, and counted down by the session.
+    pub(crate) seconds_left: Arc<AtomicU32>,
     buffer: Vec<u8>,
     /// The first unread byte of `buffer`.
     start: usize,
@@ -110,7 +116,8 @@ impl Reader {
                 self.start += copied;
                 copied
             } else if wanted >= DIRECT_READ_BYTES_MIN {
-                check_open((&mut self.stream).take(wanted as u64).read_buf(out).await?)?
+                let read_bytes = (&mut self.stream).take(wanted as u64).read_buf(out).await?;
+                self.record_read(read_bytes)?
             } else {
                 self.fill().await?;
                 0
@@ -182,19 +189,22 @@ impl Reader {
         if self.buffer.len() >= READ_BYTES {
             return Err(malformed());
         }
-        check_open(self.stream.read_buf(&mut self.buffer).await?).map(drop)
+        let read_bytes = self.stream.read_buf(&mut self.buffer).await?;
+        self.record_read(read_bytes).map(drop)
     }
-}
 
-fn check_open(read_bytes: usize) -> io::Result<usize> {
-    if read_bytes == 0 {
-        return Err(io::Error::other("closed"));
+    /// Records progress in bytes, so that a slow transfer is not mistaken for a frozen broker.
+    fn record_read(&self, read_bytes: usize) -> io::Result<usize> {
+        if read_bytes == 0 {
+            return Err(io::Error::other("closed"));
+        }
+        self.seconds_left.store(SILENCE_LIMIT_S, Relaxed);
+        Ok(read_bytes)
     }
-    Ok(read_bytes)
 }
 
 pub(crate) struct Writer {
-    stream: WriteHalf<MonitoredStream>,
+    stream: WriteHalf<Box<dyn Stream>>,
     buffer: Vec<u8>,
     /// The bytes of `buffer` that are ready to be written.
     masked: usize,

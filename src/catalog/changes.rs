@@ -4,9 +4,9 @@
 //! a *tombstone* row, so that other brokers learn of the deletion; old tombstones are purged.
 
 use tokio_postgres::{Client, Error, Row, Statement};
-use uuid::Uuid;
 
 use super::PolicyRow;
+use super::columns::{limit_of, tenant_of, unsigned};
 use queen_ephemeral::types::{Declaration, Grant};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{SnapshotReader, snapshot};
@@ -119,11 +119,6 @@ impl ReadStatements {
     }
 }
 
-pub(super) fn tenant_of(row: &Row) -> Result<TenantId, Error> {
-    let tenant: Uuid = row.try_get("tenant")?;
-    Ok(TenantId::from_u128(tenant.as_u128()))
-}
-
 pub(super) fn grant_of(row: &Row) -> Result<Grant, Error> {
     Ok(Grant {
         enabled: row.try_get("enabled")?,
@@ -131,14 +126,4 @@ pub(super) fn grant_of(row: &Row) -> Result<Grant, Error> {
         max_queues: limit_of(row, "max_queues")?,
         messages_per_second: limit_of(row, "max_messages_per_second")?,
     })
-}
-
-/// Reads a nullable, non-negative column.
-pub(super) fn limit_of(row: &Row, column: &str) -> Result<Option<u64>, Error> {
-    Ok(row.try_get::<_, Option<i64>>(column)?.map(unsigned))
-}
-
-/// Converts a column that the schema constrains to be non-negative.
-fn unsigned(number: i64) -> u64 {
-    u64::try_from(number).unwrap_or(0)
 }

@@ -6,7 +6,8 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio_postgres::{Client, Error, Row};
 
-use super::changes::{grant_of, tenant_of};
+use super::changes::grant_of;
+use super::columns::tenant_of;
 use queen_ephemeral::types::Grant;
 use queen_types::TenantId;
 

@@ -10,6 +10,7 @@
 
 pub mod api;
 mod changes;
+mod columns;
 mod connection;
 mod event_loop;
 mod grant;

@@ -3,7 +3,7 @@
 
 use tokio_postgres::{Client, Error, Row};
 
-use super::changes::{limit_of, tenant_of};
+use super::columns::{limit_of, tenant_of};
 use super::store::LOCK;
 use queen_types::limits::POLICIES_MAX;
 use queen_types::{

@@ -16,10 +16,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::JoinState;
-use super::link::STALL_MS;
 use queen_types::{BrokerNumber, Placement};
 
+/// A link without input for longer than this is *stalled*: nothing new is sent on it.
+pub(super) const STALL_MS: u64 = 500;
 /// How long an owner must remain the suspect. Together with [`STALL_MS`], it outlasts a pause of 1 s.
 const SUSPICION_MS: u64 = 1_500;
 /// A member that has not been heard for this long is *unreachable*.
@@ -43,6 +43,25 @@ pub struct LinkReport {
     /// The time since the latest sign of life that it knows of each member.
     absence_ms: BTreeMap<BrokerNumber, u64>,
     excluded: Vec<BrokerNumber>,
+}
+
+/// Whether this broker is a member of the cluster, according to the latest view that it knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum JoinState {
+    /// It has not reached the database yet, and serves all queues by itself.
+    #[default]
+    Pending,
+    /// It has joined, but no other broker has connected to it yet.
+    Unconfirmed,
+    Joined,
+    /// It reaches fewer than half of the members, but may be among the last that work.
+    Isolated,
+    /// Its links have failed, and other brokers have taken over its queues.
+    Excluded,
+    /// It has lost the database, and a peer has reported its eviction.
+    Evicted,
+    /// Its heartbeats have stopped for long enough to be evicted, and the database is not the cause.
+    Lapsed,
 }
 
 /// What a broker concludes from the links.

@@ -46,7 +46,7 @@ mod view;
 
 use std::time::Duration;
 
-pub use exclusion::{Assessment, Exclusion, LinkReport};
+pub use exclusion::{Assessment, Exclusion, JoinState, LinkReport};
 pub use frame::{PeerRequest, PeerResponse};
 pub use handshake::{Handshake, PEER_PATH};
 pub use heartbeat::{EngineHealth, HeartbeatConfig, HeartbeatThread};
@@ -56,7 +56,7 @@ pub use leader_client::{LeaderClient, RequestKind};
 pub use messages::{LinkEvent, MessageLink};
 pub use outbound::RemoteDelivery;
 pub use owner_client::{BrokerStatus, OwnerClient, OwnerError, OwnerHost, OwnerRequest, Target};
-pub use view::{BrokenLink, Cluster, DepartedBroker, JoinState};
+pub use view::{BrokenLink, Cluster, DepartedBroker};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -17,6 +17,7 @@ use uuid::Uuid;
 use super::Cluster;
 use super::backlog::LinkCharge;
 use super::credits::Credits;
+use super::exclusion::STALL_MS;
 use super::frame::{self, Decoder, Frame};
 use queen_runtime::{self as runtime, Notify, Stream};
 use queen_types::limits::UNBUDGETED_BYTES;
@@ -28,9 +29,6 @@ const PING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A link closes after this long without input.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A link without input for longer than this is *stalled*: nothing new is sent on it.
-pub(super) const STALL_MS: u64 = 500;
 
 /// After this long without input, what has been sent on a link is no longer waited for.
 const UNRESPONSIVE_MS: u64 = 1_500;

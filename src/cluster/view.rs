@@ -13,7 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::detector::FAILURE_TIMEOUT;
-use super::exclusion::{Assessment, Exclusion};
+use super::exclusion::{Assessment, Exclusion, JoinState};
 use super::secret::Secret;
 use queen_runtime::{self as runtime, Notifier, WakeReceiver};
 use queen_types::{
@@ -84,25 +84,6 @@ pub struct BrokenLink {
 pub(super) struct PeerStatus {
     pub(super) view: Option<View>,
     pub(super) spool_reports: Vec<SpoolReport>,
-}
-
-/// Whether this broker is a member of the cluster, according to the latest view that it knows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum JoinState {
-    /// It has not reached the database yet, and serves all queues by itself.
-    #[default]
-    Pending,
-    /// It has joined, but no other broker has connected to it yet.
-    Unconfirmed,
-    Joined,
-    /// It reaches fewer than half of the members, but may be among the last that work.
-    Isolated,
-    /// Its links have failed, and other brokers have taken over its queues.
-    Excluded,
-    /// It has lost the database, and a peer has reported its eviction.
-    Evicted,
-    /// Its heartbeats have stopped for long enough to be evicted, and the database is not the cause.
-    Lapsed,
 }
 
 /// The view and the heartbeat results, published as one snapshot.

@@ -8,12 +8,14 @@ use std::fmt;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::BytesMut;
+use serde::Deserialize;
 use serde::de::{Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use crate::types::Body;
 use queen_api::raw_json::JsonPayload;
-use queen_api::write_json::put;
+use queen_api::write_json::{put, put_text};
+use queen_api::{ApiError, ErrorKind};
 use queen_types::limits::NESTING_MAX;
 
 /// The payload and the headers of a call, as an HTTP client has sent them.
@@ -86,7 +88,7 @@ impl<'a> CheckedBody<'a> {
     }
 }
 
-pub(super) fn parse_payload(payload: &[u8]) -> Result<&str, &'static str> {
+fn parse_payload(payload: &[u8]) -> Result<&str, &'static str> {
     let json = JsonPayload::parse(payload).map_err(|_| "its payload is not valid JSON")?;
     // The envelope adds a level.
     if json.is_deeper_than(NESTING_MAX - 1) {
@@ -95,14 +97,14 @@ pub(super) fn parse_payload(payload: &[u8]) -> Result<&str, &'static str> {
     Ok(json.text)
 }
 
-pub(super) fn put_optional(out: &mut BytesMut, prefix: &str, value: Option<&str>) {
+fn put_optional(out: &mut BytesMut, prefix: &str, value: Option<&str>) {
     if let Some(value) = value {
         put(out, prefix);
         put(out, value);
     }
 }
 
-pub(super) fn is_string(json: &RawValue) -> bool {
+fn is_string(json: &RawValue) -> bool {
     json.get().starts_with('"')
 }
 
@@ -127,5 +129,41 @@ impl<'a> Visitor<'a> for OnlyStrings {
             }
         }
         Ok(())
+    }
+}
+
+pub(super) fn invalid_reply(problem: &str) -> ApiError {
+    let text = format!("the handler has run, but its reply is not valid: {problem}");
+    ApiError::new(ErrorKind::Http { status: 502, code: "invalid_reply" }, text)
+}
+
+/// The error of a handler, which can be embedded in JSON.
+#[derive(Deserialize)]
+pub(super) struct HandlerError<'a> {
+    #[serde(skip)]
+    pub(super) code: &'a str,
+    #[serde(borrow)]
+    error: &'a RawValue,
+    data: Option<JsonPayload<'a>>,
+}
+
+impl<'a> HandlerError<'a> {
+    /// Returns the problem with `body`, if it has one.
+    pub(super) fn new(code: &'a str, body: &'a Body) -> Result<HandlerError<'a>, &'static str> {
+        let details = serde_json::from_str::<Self>(parse_payload(body.split().1)?).ok();
+        let details =
+            details.filter(|details| is_string(details.error)).ok_or("its error has no message")?;
+        Ok(HandlerError { code, ..details })
+    }
+
+    pub(super) fn put(&self, out: &mut BytesMut) {
+        put_optional(out, "{\"error\":", Some(self.error.get()));
+        put(out, ",\"code\":\"handler_error\"");
+        if !self.code.is_empty() {
+            put(out, ",\"handlerCode\":");
+            put_text(out, self.code);
+        }
+        put_optional(out, ",\"data\":", self.data.map(|data| data.text));
+        put(out, "}");
     }
 }

@@ -3,8 +3,7 @@
 
 use bytes::BytesMut;
 
-use super::envelope::CheckedBody;
-use super::request::{HandlerError, invalid_reply};
+use super::envelope::{CheckedBody, HandlerError, invalid_reply};
 use crate::types::{Body, CallerEvent, Outcome};
 use queen_api::write_json::put;
 use queen_http::{

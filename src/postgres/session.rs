@@ -262,7 +262,7 @@ async fn open(
                     reject_pooler(options, &connection).await?;
                 }
                 apply_session_settings(client).await?;
-                check_server(client, rules).await
+                check_server(client, rules.allow_fsync_off).await
             },
             keep_waiting,
         )

@@ -11,8 +11,8 @@ use tokio_postgres::{Client, Error};
 
 pub(super) use self::migrate::CREATE_TIMEOUT_MS;
 pub use self::migrate::{Migration, Schema};
+use super::DbError;
 use super::error::error_text;
-use super::{DbError, ServerRules};
 
 const FUNCTIONS: &str = concat!(
     include_str!("functions/advance_ids.sql"),
@@ -77,7 +77,7 @@ const SERVER_VERSION_MIN: i32 = 120_000;
 /// # Errors
 /// [`DbError::Incompatible`] if a check fails, [`DbError::Connection`] if the query does or the
 /// server is a standby, which may be promoted later.
-pub(super) async fn check_server(client: &Client, rules: &ServerRules) -> Result<(), DbError> {
+pub(super) async fn check_server(client: &Client, allow_fsync_off: bool) -> Result<(), DbError> {
     let row = client.query_one(include_str!("../sql/server.sql"), &[]).await.map_err(classify)?;
     let version: i32 = row.try_get("version").map_err(classify)?;
     let encoding: String = row.try_get("encoding").map_err(classify)?;
@@ -94,7 +94,7 @@ pub(super) async fn check_server(client: &Client, rules: &ServerRules) -> Result
             "the database encoding is {encoding}; use a database created with ENCODING 'UTF8'"
         )));
     }
-    if !fsync && !rules.allow_fsync_off {
+    if !fsync && !allow_fsync_off {
         return Err(DbError::incompatible(
             "PostgreSQL runs with fsync = off, so a crash may lose committed data; set fsync = on, \
              or accept the risk with QUEEN_ALLOW_FSYNC_OFF",

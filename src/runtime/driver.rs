@@ -11,6 +11,7 @@ use monoio::{IoUringDriver, LegacyDriver, Runtime, RuntimeBuilder};
 
 #[cfg(feature = "glommio")]
 use super::glommio;
+use super::probe::probe_operations;
 use super::turn_length::Measured;
 use super::{poll_io, yield_now};
 use queen_types::IoChoice;
@@ -151,26 +152,6 @@ fn build_uring() -> io::Result<Runtime<TimeDriver<IoUringDriver>>> {
     flags.setup_coop_taskrun().setup_single_issuer().setup_defer_taskrun();
     probe_operations(&flags)?;
     RuntimeBuilder::<IoUringDriver>::new().uring_builder(flags).enable_timer().build()
-}
-
-/// Checks that io_uring is usable: a container may permit setup but block submission.
-pub(super) fn probe_operations(flags: &io_uring::Builder) -> io::Result<()> {
-    use io_uring::opcode;
-
-    let ring: io_uring::IoUring = flags.build(8)?;
-    let mut probe = io_uring::Probe::new();
-    ring.submitter().register_probe(&mut probe)?;
-    ring.submit()?;
-    let needed =
-        [opcode::Recv::CODE, opcode::Send::CODE, opcode::PollAdd::CODE, opcode::Close::CODE];
-    if needed.iter().all(|operation| probe.is_supported(*operation)) {
-        Ok(())
-    } else {
-        Err(io::Error::new(
-            io::ErrorKind::Unsupported,
-            "a required io_uring operation is not supported",
-        ))
-    }
 }
 
 /// Spawns a detached task on this thread.

@@ -20,7 +20,7 @@ use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use rustix::process::{Resource, getrlimit};
 use socket2_glommio as socket2;
 
-use super::driver::probe_operations;
+use super::probe::probe_operations;
 
 /// Submission queue depth. It does not limit the number of sockets: excess operations go into the
 /// next submission.

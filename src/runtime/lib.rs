@@ -12,6 +12,7 @@ mod listener;
 mod notify;
 mod offload;
 pub mod poll_io;
+mod probe;
 mod readiness;
 mod stream;
 mod timer;

@@ -1,6 +1,6 @@
 //! The limits of each end user on one broker (docs/operations/security.md#end-users).
 
-use super::{RateLimit, RequestError};
+use super::RateLimit;
 
 /// The limits of one subject whose token has the role `end-user`. The others derive from these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,10 +55,6 @@ impl UserLimits {
     /// somewhat too large, which then gets an error instead of ending the session.
     pub fn batch_bytes(&self) -> u64 {
         4 * self.message_bytes
-    }
-
-    pub fn exceeded(&self, limit: UserLimit) -> RequestError {
-        RequestError::UserLimitExceeded { limit, value: self.get(limit) }
     }
 }
 

@@ -124,7 +124,7 @@ impl EndUsers {
         });
         let resources = &account.resources;
         if resources.is_over_rate(now) {
-            return Err(self.limits.exceeded(UserLimit::Rate));
+            return Err(exceeded(&self.limits, UserLimit::Rate));
         }
         resources.charge_frames(now, CONNECT_FRAMES);
         let mut quota = UserQuota {
@@ -192,14 +192,14 @@ impl UserQuota {
             return Ok(());
         }
         self.set(limit, count - 1);
-        Err(self.limits.exceeded(limit))
+        Err(exceeded(&self.limits, limit))
     }
 
     /// Checks that the user's sessions may be given more output, if this one has `unsent_bytes`.
     pub(super) fn check_output(&mut self, unsent_bytes: usize) -> Result<(), RequestError> {
         let limit = UserLimit::UnsentBytes;
         let has_room = self.set(limit, unsent_bytes) <= self.limits.get(limit);
-        if has_room { Ok(()) } else { Err(self.limits.exceeded(limit)) }
+        if has_room { Ok(()) } else { Err(exceeded(&self.limits, limit)) }
     }
 
     /// Whether the user's sessions have less than half of their limit of calls in progress.
@@ -226,7 +226,7 @@ impl UserQuota {
         bytes: usize,
     ) -> Result<(), RequestError> {
         if bytes as u64 > self.limits.message_bytes {
-            return Err(self.limits.exceeded(UserLimit::MessageBytes));
+            return Err(exceeded(&self.limits, UserLimit::MessageBytes));
         }
         self.check_output(self.held[UserLimit::UnsentBytes as usize] as usize)?;
         self.grow(UserLimit::Calls, calls + 1)?;
@@ -244,7 +244,7 @@ impl UserQuota {
 
     fn charge(&self, now: MonoTime, operations: u64) -> Result<(), RequestError> {
         let charged = self.account.rate.charge(self.limits.rate(), operations, now);
-        charged.map_err(|_| self.limits.exceeded(UserLimit::Rate))
+        charged.map_err(|_| exceeded(&self.limits, UserLimit::Rate))
     }
 }
 
@@ -254,6 +254,10 @@ impl Drop for UserQuota {
             used.fetch_sub(*held, Ordering::Relaxed);
         }
     }
+}
+
+fn exceeded(limits: &UserLimits, limit: UserLimit) -> RequestError {
+    RequestError::UserLimitExceeded { limit, value: limits.get(limit) }
 }
 
 #[cfg(test)]
@@ -280,11 +284,14 @@ mod tests {
         let users = end_users(LIMITS);
         let [mut first, mut second, mut other] =
             ["a", "a", "b"].map(|it| connect(&users, 0, it).unwrap());
-        assert_eq!(connect(&users, 0, "a").unwrap_err(), LIMITS.exceeded(UserLimit::Sessions));
+        assert_eq!(connect(&users, 0, "a").unwrap_err(), exceeded(&LIMITS, UserLimit::Sessions));
         assert!(users.connect(MonoTime::ZERO, TenantId::from_u128(7), &"a".into()).is_ok());
 
         assert_eq!(first.admit_call(MonoTime::ZERO, 7, 0), Ok(()));
-        assert_eq!(second.admit_call(MonoTime::ZERO, 0, 0), Err(LIMITS.exceeded(UserLimit::Calls)));
+        assert_eq!(
+            second.admit_call(MonoTime::ZERO, 0, 0),
+            Err(exceeded(&LIMITS, UserLimit::Calls))
+        );
         assert!(first.check_output(128 << 20).is_ok() && second.check_output(1).is_err());
         assert_eq!(other.admit_call(MonoTime::ZERO, 0, 0), Ok(()));
         drop(first);
@@ -306,7 +313,7 @@ mod tests {
     fn new_sessions_count_towards_the_rate() {
         let users = end_users(LIMITS);
         assert_eq!((0..1_000).filter(|_| connect(&users, 0, "a").is_ok()).count(), 21);
-        assert_eq!(connect(&users, 0, "a").unwrap_err(), LIMITS.exceeded(UserLimit::Rate));
+        assert_eq!(connect(&users, 0, "a").unwrap_err(), exceeded(&LIMITS, UserLimit::Rate));
         assert!(connect(&users, 0, "b").is_ok() && connect(&users, 1_000, "a").is_ok());
     }
 
@@ -326,7 +333,7 @@ mod tests {
         };
         assert_eq!(publish(0, 39 * 4096), Ok(()));
         (0..9).for_each(|number| drop(connect(&users, 0, &number.to_string())));
-        assert_eq!(publish(0, 0), Err(LIMITS.exceeded(UserLimit::Rate)));
+        assert_eq!(publish(0, 0), Err(exceeded(&LIMITS, UserLimit::Rate)));
         assert_eq!(publish(100, 0), Ok(()));
         (9..29).for_each(|number| drop(connect(&users, 5_000, &number.to_string())));
         assert_eq!(lock(&users.accounts).by_subject.len(), 20);
@@ -343,7 +350,10 @@ mod tests {
         }
         let is_known = |tenant| lock(&users.accounts).by_tenant.contains_key(&tenant);
         assert_eq!([TenantId::DEFAULT, idle].map(is_known), [true, false]);
-        assert_eq!(connect(&users, 60_000, "a").unwrap_err(), LIMITS.exceeded(UserLimit::Sessions));
+        assert_eq!(
+            connect(&users, 60_000, "a").unwrap_err(),
+            exceeded(&LIMITS, UserLimit::Sessions)
+        );
     }
 
     #[test]
@@ -362,7 +372,7 @@ mod tests {
         let limits = UserLimits { message_bytes: 3 * 4096, ..LIMITS };
         let mut quota = connect(&end_users(limits), 0, "a").unwrap();
         let mut publish = |bytes| quota.admit_call(MonoTime::ZERO, 0, bytes);
-        assert_eq!(publish(3 * 4096 + 1), Err(limits.exceeded(UserLimit::MessageBytes)));
+        assert_eq!(publish(3 * 4096 + 1), Err(exceeded(&limits, UserLimit::MessageBytes)));
         // The burst is 40 operations, and each of these counts as four.
         assert_eq!((0..40).take_while(|_| publish(3 * 4096).is_ok()).count(), 10);
     }

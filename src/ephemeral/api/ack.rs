@@ -18,11 +18,11 @@ use queen_types::{GroupName, RequestError};
 /// A parsed body, before validation.
 #[derive(Default, JsonSchema)]
 #[schemars(rename = "EphemeralAck")]
-pub(crate) struct AckBody<'a> {
+struct AckBody<'a> {
     #[schemars(with = "String", length(min = 1))]
-    pub(super) queue: Option<Cow<'a, str>>,
+    queue: Option<Cow<'a, str>>,
     /// The consumer group. Defaults to `__QUEUE_MODE__`.
-    pub(super) group: Option<Option<Cow<'a, str>>>,
+    group: Option<Option<Cow<'a, str>>>,
     #[schemars(with = "Vec<Item<'a>>")]
     acks: Option<Vec<AckItem<'a>>>,
 }
@@ -48,10 +48,6 @@ impl<'a> Fields<'a> for AckBody<'a> {
                 store(&mut self.acks, name, items)
             }
         }
-    }
-
-    fn nested_items(&self) -> usize {
-        self.acks.as_ref().map_or(0, Vec::len)
     }
 }
 
@@ -113,7 +109,7 @@ pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
     validate(parse_object(request.body)?).map(Command::Ack)
 }
 
-pub(super) fn validate(fields: AckBody<'_>) -> Result<Ack<'_>, RequestError> {
+fn validate(fields: AckBody<'_>) -> Result<Ack<'_>, RequestError> {
     let queue = queue_name(required(fields.queue, "queue")?)?;
     let group = group_name(fields.group.flatten())?.unwrap_or(GroupName::QUEUE_MODE);
     let acks = required(fields.acks, "acks")?;

@@ -15,7 +15,6 @@ use crate::registry::SharedQueue;
 use crate::routing;
 use crate::shard::Shard;
 use crate::shard::event::Event;
-use crate::shard::queue::queue_ref;
 use crate::types::{
     Command, Configure, Depth, GroupDepth, QueueRef, Reply, ShardMessage, ShardOp, ShardOpResult,
 };
@@ -79,7 +78,7 @@ impl Shard {
         if others == 0 && !is_deferred {
             return Some(self.fit_response_budget(shared.tenant().id(), request_id.peer(), reply));
         }
-        let queue = queue_ref(shared);
+        let queue = shared.queue_ref();
         let pending = PendingCommand {
             request_id,
             shared: Arc::clone(shared),

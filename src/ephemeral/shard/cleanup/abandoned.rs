@@ -25,7 +25,7 @@ use crate::shard::Shard;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
 use crate::shard::partition::{Abandoned, Group, Progress};
-use crate::shard::queue::{LocalQueue, QueueGroup, queue_ref};
+use crate::shard::queue::{LocalQueue, QueueGroup};
 use crate::types::Shortage;
 use queen_types::{MonoTime, TenantId, limits};
 
@@ -295,7 +295,7 @@ impl Shard {
         });
         if deleted > 0 {
             self.registry.abandoned().record(now, Removal::Cursors, cursors, &shared);
-            self.send_refresh(event, &queue_ref(&shared), shared.shards());
+            self.send_refresh(event, &shared.queue_ref(), shared.shards());
             self.sync_replaced_groups(event, queue);
         }
         deleted > 0
@@ -324,7 +324,7 @@ impl Shard {
 
     /// Has every shard of the queue apply the changes in the registry, this one at once.
     pub(crate) fn refresh_everywhere(&mut self, event: &mut Event<'_>, queue: &SharedQueue) {
-        self.send_refresh(event, &queue_ref(queue), queue.shards());
+        self.send_refresh(event, &queue.queue_ref(), queue.shards());
         self.find_local_queue(event, queue.tenant().id(), queue.name());
         self.publish_overhead();
     }

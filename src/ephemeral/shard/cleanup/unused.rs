@@ -18,7 +18,6 @@ use crate::routing;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
 use crate::shard::long_poll::waiters::RingSelector;
-use crate::shard::queue::queue_ref;
 use crate::shard::{Effect, Shard};
 use crate::types::{GroupId, QueueRef, ShardMessage, Tier};
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
@@ -183,7 +182,7 @@ impl Shard {
         } else {
             self.deadlines.insert(timer.armed, DeadlineKind::Unused(generation));
         }
-        let queue = queue_ref(&shared);
+        let queue = shared.queue_ref();
         self.statistics.groups_expired += expired_groups;
         if expired_groups > 0 {
             self.send_refresh(event, &queue, shared.shards());
@@ -239,7 +238,7 @@ impl Shard {
 /// Returns the [`ShardMessage::Reload`]s to send, by shard, after the registry has changed a
 /// queue's options.
 pub fn reloads(shared: &SharedQueue, shards: u16) -> impl Iterator<Item = (u16, QueueRef)> {
-    let queue = queue_ref(shared);
+    let queue = shared.queue_ref();
     let home = routing::owner(queue.tenant, &queue.name, DEFAULT_PARTITION, shards);
     cores_of(shared.shards() | (1 << home)).map(move |shard| (shard, queue.clone()))
 }

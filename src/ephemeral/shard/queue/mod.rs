@@ -159,14 +159,6 @@ pub(crate) fn options_of(shared: &SharedQueue) -> (u32, EffectiveOptions) {
     (version, shared.configuration().effective)
 }
 
-pub(crate) fn queue_ref(shared: &SharedQueue) -> QueueRef {
-    QueueRef {
-        tenant: shared.tenant().id(),
-        name: Arc::clone(shared.name()),
-        generation: shared.generation(),
-    }
-}
-
 impl LocalQueue {
     pub(crate) fn new(shared: Arc<SharedQueue>, home: u16) -> LocalQueue {
         let (config_version, options) = options_of(&shared);
@@ -200,7 +192,7 @@ impl LocalQueue {
     }
 
     pub(crate) fn queue_ref(&self) -> QueueRef {
-        queue_ref(&self.shared)
+        self.shared.queue_ref()
     }
 
     /// Whether the group is so new that some rings may not be on its ready list yet.

@@ -1,6 +1,7 @@
 //! The `status`, `pause` and `resume` commands, which concern the whole broker.
 
 use clap::ValueEnum;
+use queen_types::QUEUE_MODE_GROUP;
 use serde_json::{Value, json};
 
 use super::activity::{self, INDENT, Overview};
@@ -141,13 +142,16 @@ fn next_command(item: &Value) -> Option<String> {
         "paused" => return Some("resume".to_owned()),
         "no_workers" | "failing_service" | "service_timeouts" | "overloaded_service" => "services",
         "lost_messages" => "members",
+        "failing_group" => "queue show",
         _ if item["class"] == "ephemeral" => "queue show -e",
         _ if item["group"].is_string() => "group show",
         "dead_letters" => "dlq list",
         "late_timers" => "timer list",
         _ => "queue show",
     };
-    let names = [Some(item["queue"].as_str()?), item["group"].as_str()].into_iter().flatten();
+    let group =
+        item["group"].as_str().filter(|&it| command == "group show" && it != QUEUE_MODE_GROUP);
+    let names = [Some(item["queue"].as_str()?), group].into_iter().flatten();
     // Without the separator, such a name would be parsed as an option.
     let separator = if names.clone().any(|name| name.starts_with('-')) { " --" } else { "" };
     Some(format!("{command}{separator} {}", Vec::from_iter(names.map(quote)).join(" ")))

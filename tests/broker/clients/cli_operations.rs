@@ -88,6 +88,7 @@ fn failing_default_group_is_shown_with_its_error() {
     }
     wait_for(&shell, "status", "The default group has failed all of its recent jobs");
     shell.run(&[
+        ("status", 0, "$ queen queue show q\n"),
         ("group list", 0, "(default)"),
         ("group show q", 0, "Failing"),
         ("queue show q", 0, "card declined"),

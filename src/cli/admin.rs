@@ -106,7 +106,8 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
             if !create {
                 lookup::require_group(client, &queue, &group)?;
             }
-            confirm(&client.options, &format!("move {group} to {position}"))?;
+            let label = output::group_label(group.clone());
+            confirm(&client.options, &format!("move {label} to {position}"))?;
             let target = match position.as_str() {
                 "start" => json!({"offset": 0}),
                 "end" => json!({"toEnd": true}),
@@ -114,12 +115,13 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
             };
             let response: Json =
                 client.post(&format!("{}/seek", client.group_path(&queue, &group)), target)?;
-            let sentence = format!("Moved the group {group} of {queue} to {position}.");
+            let sentence = format!("Moved the group {label} of {queue} to {position}.");
             output::result(&client.options, &response, &sentence)
         }
         GroupCommand::Delete { queue, group } => {
-            confirm(&client.options, &format!("delete {group} with its position"))?;
-            let sentence = format!("Deleted the group {group} from {queue}.");
+            let label = output::group_label(group.clone());
+            confirm(&client.options, &format!("delete {label} with its position"))?;
+            let sentence = format!("Deleted the group {label} from {queue}.");
             client.remove(&client.group_path(&queue, &group), "deleted", "group", &sentence)
         }
     }

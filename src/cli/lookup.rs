@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::args::Options;
 use super::client::{Client, escape};
 use super::json::elements;
+use super::output::group_label;
 use super::{CliError, CliResult};
 use queen_types::{TenantId, closest_name};
 
@@ -72,7 +73,8 @@ pub(super) fn require_group(client: &Client, queue: &str, group: &str) -> CliRes
         Some(name) => format!("did you mean {name}? To create it, add --create"),
         None => "to create it, add --create".to_owned(),
     };
-    Err(CliError::NotFound(format!("{queue} has no group {group}; {remedy}")))
+    let label = group_label(group.to_owned());
+    Err(CliError::NotFound(format!("{queue} has no group {label}; {remedy}")))
 }
 
 /// Fails if the broker would ignore the tenant, so that the command would act on the default

@@ -140,6 +140,15 @@ fn describe(client: &Client, name: &str) -> CliResult<Json> {
     Ok(to_raw_value(&depth)?)
 }
 
+/// The description of a durable queue has only the first page of its partitions.
+fn partition_count(client: &Client, name: &str, description: &Value) -> CliResult<String> {
+    if client.options.ephemeral || description["nextAfter"].is_null() {
+        return Ok(elements(&description["partitions"]).len().to_string());
+    }
+    let status: Value = client.get(&format!("status/queues/{}?limit=1", escape(name)))?;
+    Ok(text(&status["queue"]["partitions"]))
+}
+
 pub(super) fn show(client: &Client, name: &str) -> CliResult {
     let response = describe(client, name)?;
     if client.options.json {
@@ -175,9 +184,8 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
         ]);
     }
     let traffic = activity::queue(client, name);
-    let more = if queue["nextAfter"].is_string() { "more than " } else { "" };
     fields.extend([
-        ("Partitions", format!("{more}{}", elements(&queue["partitions"]).len())),
+        ("Partitions", partition_count(client, name, &queue)?),
         ("Waiting pops", at("/waiting")),
         ("Consumers", text(&traffic["consumers"])),
         ("Fill", percent(&traffic["fill"])),

@@ -150,6 +150,24 @@ def check_durable_data():
     assert len(api("pop/queue/orders")["messages"]) == 6, "viewing consumed nothing"
 
 
+def check_failing_jobs():
+    api("push", {"items": [{"queue": "jobs", "payload": n} for n in range(5)]})
+    for _ in range(5):
+        [message] = api("pop/queue/jobs?batch=1")["messages"]
+        ack = {key: message[key] for key in ["transactionId", "partitionId"]}
+        api("ack", {**ack, "status": "dlq", "error": MARKUP})
+    visit("durable/jobs/Groups", "Failed/s")
+    see(MARKUP)
+    expect(row("(default)")).to_contain_text("Failing")
+    visit("dlq", MARKUP)
+    for group, count in [("other", 0), ("(default)", 5)]:
+        page.get_by_label("Group", exact=True).fill(group)
+        expect(row("(default)")).to_have_count(count)
+    visit("durable/jobs", "Jobs/s")
+    act("Delete queue")
+    expect(page.locator("h1")).to_have_text("Durable queues")
+
+
 def check_paging():
     name = "W" * 255
     next_page = page.get_by_role("button", name="Next")
@@ -410,6 +428,7 @@ with sync_playwright() as playwright:
         check_queue_lifecycle()
         FormChecks(page, api, act, see, visit).run()
         check_durable_data()
+        check_failing_jobs()
         check_paging()
         check_keys_and_timers()
         check_scenario()

@@ -62,7 +62,7 @@ pub(crate) struct CursorUpdate {
 
 /// Counts the effect of one cursor's acks for the queue's statistics.
 fn count_outcomes(before: &CursorState, acks: &[&Ack], settled: &Settled) -> Outcomes {
-    let mut counts = Outcomes::default();
+    let mut counts = Outcomes { is_retry: before.attempts > 1, ..Outcomes::default() };
     let mut given_up = u64::from(settled.is_exhausted);
     for (ack, result) in acks.iter().zip(&settled.outcomes) {
         if result.error.is_none() && matches!(ack.status, AckStatus::Failed | AckStatus::DeadLetter)

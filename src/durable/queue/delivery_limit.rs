@@ -40,7 +40,8 @@ impl Planner<'_> {
             && let Some(record) = self.read_one(cursor.partition, offset)?
         {
             self.reserve_expiry_work(cursor.partition.queue)?;
-            let outcomes = Outcomes { completed: 0, failed: 1, error: Some(error.as_str().into()) };
+            let outcomes =
+                Outcomes { failed: 1, error: Some(error.as_str().into()), ..Outcomes::default() };
             self.events(cursor.partition.queue).add_outcomes(cursor.group_id, outcomes);
             let failure = FailedMessage {
                 offset,

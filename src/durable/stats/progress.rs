@@ -22,7 +22,7 @@ pub enum GroupState {
     /// In some partition, messages were delivered and none was acked for `QUEEN_STALL_MS`. A first
     /// delivery may also use all of its lease, without extensions.
     Stuck,
-    /// At least five deliveries in a row have failed, the last of them within five minutes.
+    /// All or nearly all recent jobs have failed.
     Failing,
     /// Messages have been available for that long, and the group has received none.
     Idle,

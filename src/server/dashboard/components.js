@@ -17,6 +17,7 @@ const cell = (value) =>
 
 /** Pops without a group share one with a reserved name. */
 export const groupLabel = (name) => (name === "__QUEUE_MODE__" ? "(default)" : name);
+export const groupName = (label) => (label === "(default)" ? "__QUEUE_MODE__" : label);
 
 export const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 

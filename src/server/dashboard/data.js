@@ -3,7 +3,7 @@
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { call, get, url, useEvent, withQuery } from "./api.js";
 import { DELETE, MatchingAction, REPLAY, SelectedAction } from "./bulk.js";
-import { Action, Header, Listing, Payload, counted, groupLabel, time, useSearch } from "./components.js";
+import { Action, Header, Listing, Payload, counted, groupLabel, groupName, time, useSearch } from "./components.js";
 
 /** The broker lists only this many of the newest messages. */
 const MESSAGES_MAX = 2000;
@@ -30,14 +30,14 @@ function useDeadLetterFilter(fixedQueue) {
   const exactName = { placeholder: "Exact name" };
   const localTime = { type: "datetime-local" };
   const [queue, queueInput] = useSearch("Queue", exactName);
-  const [consumerGroup, groupInput] = useSearch("Group", exactName);
+  const [group, groupInput] = useSearch("Group", exactName);
   const [partition, partitionInput] = useSearch("Partition", exactName);
   const [from, fromInput] = useSearch("Failed from", localTime);
   const [to, toInput] = useSearch("Failed before", localTime);
   // The inputs accept years that `Date` cannot parse. The broker rejects those.
   const iso = (local) => new Date(local).toJSON() ?? local;
   return [
-    { queue: fixedQueue ?? queue, consumerGroup, partition, from: iso(from), to: iso(to) },
+    { queue: fixedQueue ?? queue, consumerGroup: groupName(group), partition, from: iso(from), to: iso(to) },
     html`<div class="filters">
       ${!fixedQueue && html`<label>Queue${queueInput}</label>`}
       <label>Group${groupInput}</label><label>Partition${partitionInput}</label>

@@ -10,7 +10,7 @@ const STATES = {
     tone: "critical",
     meaning: "Messages are delivered but not acknowledged. Fix the worker, or seek past the blocking message.",
   },
-  Failing: { tone: "warning", meaning: "All recent jobs have failed. The page of the queue has the last error." },
+  Failing: { tone: "warning", meaning: "Most of the recent jobs have failed. The queue's page has the last error." },
   Idle: {
     tone: "warning",
     meaning: "Messages are pending, but no worker pops them. Start a worker, or delete the group if it is unused.",

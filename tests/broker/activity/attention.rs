@@ -73,7 +73,7 @@ fn first_response_names_the_problems_worst_first() {
 }
 
 #[test]
-fn failing_jobs_are_reported_until_one_succeeds() {
+fn failing_jobs_are_reported_until_the_group_recovers() {
     // The group must not count as stuck.
     let cluster = start_cluster(Database::create(), &[("QUEEN_STALL_MS", "3600000")]);
     let [_leader, follower] = &cluster.brokers;
@@ -110,8 +110,30 @@ fn failing_jobs_are_reported_until_one_succeeds() {
     let list = poll(&tenant, "attention", |list| has_kind(list, "failing_group"));
     assert!(column(&list["items"], "group").contains(&"broken"), "{list}");
 
-    run("broken", "completed");
+    for status in ["dlq"; 5].into_iter().chain(["completed"]) {
+        run("broken", status);
+    }
+    assert_eq!(state("broken"), "Failing");
+    for _ in 0..10 {
+        run("broken", "completed");
+    }
     poll(&tenant, "attention", |list| !has_kind(list, "failing_group"));
+}
+
+#[test]
+fn delivery_limit_sets_the_last_error() {
+    let fixture = start(SETTINGS);
+    let tenant = Tenant::on(&fixture.broker);
+    tenant.configure(json!({"maxDeliveries": 1, "leaseTime": 1}));
+    push_durable(&tenant, "q", 1);
+    eventually_within(WAIT_TIMEOUT, "the queue has the broker's error", || {
+        tenant.pop("q", "batch=1");
+        let error = tenant.get("resources/queues/q")["lastError"]["message"].clone();
+        error.as_str().is_some_and(|text| text.starts_with("not acknowledged"))
+    });
+    let other = Tenant::on(&fixture.broker);
+    push_durable(&other, "q", 1);
+    assert!(other.get("resources/queues/q")["lastError"].is_null());
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use serde_json::{Value, json};
 
 use super::cli::{Shell, on_database};
+use crate::durable::fixture::wait_until_connected;
 use crate::support::session::calls::{ERROR, Frame};
 use crate::support::token::SECRET;
 use crate::support::{Broker, BrokerBuilder, Database, Session, eventually};
@@ -76,6 +77,7 @@ fn stuck_group_is_found_and_purged() {
 fn failing_default_group_is_shown_with_its_error() {
     let database = Database::create();
     let broker = on_database(&database).start();
+    wait_until_connected(&broker);
     let (shell, mut client) = (Shell::at(&broker), broker.plain_client());
     shell.run(&[("queue configure q retryLimit=0", 0, ""), ("push q < 1\n2\n3\n4\n5", 0, "")]);
     for _ in 0..5 {
@@ -86,15 +88,30 @@ fn failing_default_group_is_shown_with_its_error() {
         });
         client.post("/api/v1/ack", &ack).expect(200);
     }
-    wait_for(&shell, "status", "The default group has failed all of its recent jobs");
+    wait_for(&shell, "status", "The default group has failed most of its recent jobs");
     shell.run(&[
         ("status", 0, "$ queen queue show q\n"),
         ("group list", 0, "(default)"),
         ("group show q", 0, "Failing"),
         ("queue show q", 0, "card declined"),
         ("queue show q", 0, "Failed per second"),
-        ("group delete q (default) -y", 0, "Deleted"),
+        ("group delete q (default) -y", 0, "Deleted the group (default)"),
     ]);
+}
+
+#[test]
+fn partitions_beyond_the_first_page_are_counted() {
+    let database = Database::create();
+    let broker = on_database(&database).start();
+    wait_until_connected(&broker);
+    let items = (0..1_001).map(|index| json!({"queue": "q", "partition": index.to_string()}));
+    let body = json!({"items": Vec::from_iter(items)});
+    broker.plain_client().post("/api/v1/push", &body).expect(201);
+    let shell = Shell::at(&broker);
+    eventually("all partitions are counted", || {
+        let text = shell.run(&[("queue show q", 0, "")]);
+        text.lines().any(|line| line.split_whitespace().eq(["Partitions", "1001"]))
+    });
 }
 
 #[test]

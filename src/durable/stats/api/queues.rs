@@ -4,7 +4,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::seconds;
-use crate::failures::ConsumerError;
 use crate::query::api::{
     AsString, NameFilter, NextPage, Page, PageQuery, Pagination, Param, error_response, parse_name,
 };
@@ -234,7 +233,14 @@ struct QueueDetail<'a> {
     options: OptionsView,
     /// The last error that a consumer reported to this leader. Needs the permission to consume.
     #[serde(rename = "lastError", skip_serializing_if = "Option::is_none")]
-    last_error: Option<&'a ConsumerError>,
+    last_error: Option<ConsumerErrorView<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ConsumerErrorView<'a> {
+    /// The first 256 bytes.
+    message: &'a str,
+    timestamp: Timestamp,
 }
 
 /// `GET /api/v1/resources/queues/{queue}`: a queue with its options and partitions.
@@ -242,6 +248,10 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let contents = NameFilter::contents(request);
     query_queue(request, Page::parse(request, READ_ROWS_MAX)?, None, move |stats, page| {
         let last_error = stats.last_error.as_ref().filter(|_| contents.allows(&stats.name));
+        let last_error = last_error.map(|error| ConsumerErrorView {
+            message: &error.message,
+            timestamp: Timestamp(error.time_us),
+        });
         let fields = QueueSummary::from(stats).fields;
         let options = OptionsView::from(&stats.options);
         Ok(JsonResponse::ok(&QueueDetail { fields, page, options, last_error }))

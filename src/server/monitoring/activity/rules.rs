@@ -244,7 +244,7 @@ impl Finding<'_> {
                 format!("{group} has made no progress for {duration}; {}.{retries}", pending(lag))
             }
             Problem::Failing { lag } => {
-                format!("{group} has failed all of its recent jobs; {}.", pending(lag))
+                format!("{group} has failed most of its recent jobs; {}.", pending(lag))
             }
             Problem::Full { fill, messages, rejected, largest } => {
                 let messages = counted(messages, "message");

@@ -154,7 +154,11 @@ impl Planner<'_> {
                 let settled = self.settle_cursor(cursor, &own, &required, is_batch_failure)?;
                 let conflated = self.count_conflated(cursor, &settled);
                 let before = self.cache.cursor(cursor);
-                let counts = count_outcomes(&before, &own, &settled);
+                let mut counts = count_outcomes(&before, &own, &settled);
+                if self.is_conflated(cursor) {
+                    // The other settled messages were skipped.
+                    counts.completed = counts.completed.min(u64::from(counts.failed == 0));
+                }
                 let renewed = match renewal(&before, &settled, time) {
                     Some(lease_id) if renewed_leases.insert(lease_id) => {
                         self.live_lease(lease_id)?

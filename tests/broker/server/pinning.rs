@@ -12,8 +12,9 @@ use crate::support::{Broker, BrokerBuilder, Database, Setup, eventually};
 const RESTORED: &str = "threads are pinned again";
 const LOST: &str = "cannot pin threads";
 
+/// With glommio, a helper thread would have the name of the shard.
 fn one_shard() -> BrokerBuilder {
-    BrokerBuilder::new(Setup::with_shards(1))
+    BrokerBuilder::new(Setup::with_shards(1)).set("QUEEN_IO", "epoll")
 }
 
 fn mask(cpus: &[usize]) -> CpuSet {

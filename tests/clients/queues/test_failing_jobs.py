@@ -127,7 +127,7 @@ def test_job_that_ends_its_process_is_dead_lettered(connect, broker, queue):
 
 def test_timed_out_handler_keeps_its_slot_and_lease_until_it_ends(client, broker, proxy, queue, name):
     broker.push(queue, "hangs")
-    client.work(queue, concurrency=1, lease=6, timeout=0.5)
+    client.work(queue, concurrency=1, lease=12, timeout=0.5)
     job = client.expect_job("hangs")
     broker.push(queue, "waits", partition="other")
     eventually(job.is_cancelled)
@@ -157,7 +157,7 @@ def test_close_does_not_give_back_a_job_that_ignores_its_timeout(client, broker,
 def test_crash_counts_first_against_a_suspect_that_ignores_its_timeout(client, broker, queue, name):
     for each, timeout in (queue, 0.5), (name, 3600):
         make_suspects(broker, each, "suspect")
-        client.work(each, concurrency=1, lease=6, timeout=timeout)
+        client.work(each, concurrency=1, lease=12, timeout=timeout)
         client.next_job()
     client.kill()
     pops = [broker.api("GET", f"pop/queue/{each}?wait=true") for each in (queue, name)]

@@ -315,7 +315,8 @@ export class DurableWorker extends Worker {
     const givesUp = () => this.isStopping || job.signal.aborted;
     if (!(await this.isolation.enter(job, givesUp, isSuspect))) return RETRY;
     // A crash cannot be reported afterwards, so it is counted in advance.
-    if (isSuspect && !(await this.#setExpiredLeases(message, this.isolation.countCrash(job, expiredLeases)))) return RETRY;
+    if (isSuspect && !(await this.#setExpiredLeases(message, this.isolation.countCrash(job, expiredLeases))))
+      return RETRY;
     const failure = await this.runQueenHandler(job, controller);
     Object.freeze(job.writes);
     if (isSuspect) await this.#setExpiredLeases(message, 0);

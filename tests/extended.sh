@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh
 install_test_programs
-require_programs git
+require_programs git pgrep:procps
 cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
 
 # The simulations that run more seeds than in tests/all.sh.

@@ -274,6 +274,10 @@ fn interrupt_stops_temporary_broker() {
     let pid = line.split_whitespace().nth(2).expect("broker pid");
     let process = Path::new("/proc").join(pid);
     assert!(process.exists(), "{line}");
+    // Bash 5.2 exits with 2 if a trap runs between two command substitutions, so let it get past those.
+    let mut find_wrk = Command::new("pgrep");
+    find_wrk.args(["--exact", "wrk", "--parent", &child.id().to_string()]);
+    eventually("the load begins", || find_wrk.output().expect("run pgrep").status.success());
     interrupt(child, Signal::TERM);
     assert!(!process.exists(), "the broker is still running");
 }

@@ -46,7 +46,7 @@ def test_invalid_jobs_do_not_delay_a_worker_if_retries_last_long(client, broker,
                 return True
             job.finish(error="invalid")
 
-    client.push_many(name, [{"payload": "invalid"}] * 150)
+    client.push_many(name, [{"payload": "invalid", "partition": str(number)} for number in range(150)])
     client.push(name, "good", partition="last")
     client.work(name, concurrency=8, lease=LONG_LEASE)
     eventually(good_job_runs)

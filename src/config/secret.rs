@@ -1,16 +1,9 @@
 //! Wrappers that keep passwords and keys out of `Debug` output.
 
-use std::fmt;
-
 /// A sensitive string, readable only through [`Secret::expose`].
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::From, derive_more::Debug)]
+#[debug("<redacted>")]
 pub struct Secret(String);
-
-impl From<String> for Secret {
-    fn from(text: String) -> Secret {
-        Secret(text)
-    }
-}
 
 impl Secret {
     pub fn expose(&self) -> &str {
@@ -18,14 +11,9 @@ impl Secret {
     }
 }
 
-impl fmt::Debug for Secret {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("<redacted>")
-    }
-}
-
 /// The AES-256 key for payload encryption at rest.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("<redacted>")]
 pub struct EncryptionKey([u8; 32]);
 
 impl EncryptionKey {
@@ -41,12 +29,6 @@ impl EncryptionKey {
 
     pub fn expose(&self) -> &[u8; 32] {
         &self.0
-    }
-}
-
-impl fmt::Debug for EncryptionKey {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("<redacted>")
     }
 }
 

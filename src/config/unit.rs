@@ -1,7 +1,6 @@
 //! Parses sizes and durations with a unit, such as `1GiB` and `30s`, for settings and for the
 //! arguments of client commands.
 
-use std::fmt;
 use std::time::Duration;
 
 const BINARY_SIZES: [(&str, u64); 5] =
@@ -18,7 +17,8 @@ const DURATIONS_US: [(&str, u64); 6] = [
 ];
 
 /// The unit of a value that is written as a bare number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "lowercase")]
 pub enum Unit {
     Bytes,
     Microseconds,
@@ -63,18 +63,6 @@ impl Unit {
             Unit::Seconds => 1_000_000,
             Unit::Days => 86_400_000_000,
         }
-    }
-}
-
-impl fmt::Display for Unit {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Unit::Bytes => "bytes",
-            Unit::Microseconds => "microseconds",
-            Unit::Milliseconds => "milliseconds",
-            Unit::Seconds => "seconds",
-            Unit::Days => "days",
-        })
     }
 }
 

@@ -7,7 +7,7 @@ use queen_metrics::{History, Interval, MessageRates, Window};
 use queen_types::TenantId;
 
 /// Counts of durable messages, and of queues deleted for being unused.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::AddAssign)]
 pub struct Traffic {
     pub pushed: u64,
     /// Includes redeliveries.
@@ -16,16 +16,6 @@ pub struct Traffic {
     pub settled: u64,
     pub expired: ExpiredCounts,
     pub queues_expired: u64,
-}
-
-impl std::ops::AddAssign for Traffic {
-    fn add_assign(&mut self, other: Traffic) {
-        self.pushed += other.pushed;
-        self.popped += other.popped;
-        self.settled += other.settled;
-        self.expired += other.expired;
-        self.queues_expired += other.queues_expired;
-    }
 }
 
 impl Traffic {

@@ -1,25 +1,16 @@
 //! Selects a proxy from the environment by curl's rules. ureq's own rules would use the HTTPS proxy
 //! for an `http` URL, and so send it a token in plain text.
 
-use std::fmt;
-
 use ureq::http::Uri;
 use ureq::{Proxy, ProxyProtocol};
 
 use queen_dial::proxy_rules::{self, DEFAULT_PORT};
 
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("the proxy {}:{} ({variable})", proxy.host(), proxy.port())]
 pub(super) struct SelectedProxy {
     pub(super) proxy: Proxy,
     variable: &'static str,
-}
-
-/// Omits the proxy's credentials.
-impl fmt::Display for SelectedProxy {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let SelectedProxy { proxy, variable } = self;
-        write!(formatter, "the proxy {}:{} ({variable})", proxy.host(), proxy.port())
-    }
 }
 
 /// Returns the proxy for `url`, or `None` for a direct connection.

@@ -95,15 +95,11 @@ impl<In: Transport> Connector<In> for TlsConnector {
     }
 }
 
+#[derive(derive_more::Debug)]
+#[debug("TlsTransport")]
 pub(super) struct TlsTransport {
     buffers: LazyBuffers,
     stream: Box<StreamOwned<ClientConnection, TransportAdapter>>,
-}
-
-impl std::fmt::Debug for TlsTransport {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("TlsTransport").finish_non_exhaustive()
-    }
 }
 
 impl Transport for TlsTransport {

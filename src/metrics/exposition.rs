@@ -26,29 +26,19 @@ pub struct Family {
     series: Vec<(Vec<(&'static str, String)>, Value)>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub enum Value {
+    #[from]
     Integer(u64),
     Seconds(f64),
     Ratio(f64),
+    #[from]
     Histogram(Distribution),
-}
-
-impl From<u64> for Value {
-    fn from(value: u64) -> Value {
-        Value::Integer(value)
-    }
 }
 
 impl From<Duration> for Value {
     fn from(value: Duration) -> Value {
         Value::Seconds(value.as_secs_f64())
-    }
-}
-
-impl From<Distribution> for Value {
-    fn from(value: Distribution) -> Value {
-        Value::Histogram(value)
     }
 }
 

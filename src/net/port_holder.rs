@@ -1,6 +1,5 @@
 //! Finds the process listening on a port through /proc, for the "address in use" error.
 
-use std::fmt;
 use std::fs;
 use std::path::Path;
 
@@ -8,17 +7,12 @@ use std::path::Path;
 const STATE_LISTEN: &str = "0A";
 
 /// A process that listens on a port.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("process {pid} ({command})")]
 pub struct PortHolder {
     pub pid: u32,
     /// The command line, or the process name if the command line is unreadable.
     pub command: String,
-}
-
-impl fmt::Display for PortHolder {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "process {} ({})", self.pid, self.command)
-    }
 }
 
 /// Returns a process listening on TCP `port`, if this user can see its descriptors.

@@ -1,6 +1,5 @@
 //! Validates `DATABASE_URL` and the `PG_*` settings into [`ConnectOptions`], with libpq's defaults.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -49,7 +48,8 @@ impl Endpoint {
 }
 
 /// Endpoints in failover order, credentials and TLS options. `Debug` shows none of them.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ConnectOptions {{ .. }}")]
 pub struct ConnectOptions {
     pub endpoints: Vec<Endpoint>,
     pub tls: TlsOptions,
@@ -147,12 +147,6 @@ impl ConnectOptions {
             config.hostaddr(address);
         }
         config
-    }
-}
-
-impl fmt::Debug for ConnectOptions {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("ConnectOptions").finish_non_exhaustive()
     }
 }
 

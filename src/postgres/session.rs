@@ -1,6 +1,5 @@
 //! A blocking PostgreSQL session with client-side timeouts, built on a private Tokio runtime.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +38,8 @@ const CANCELLED: &str = "database call cancelled because the broker is shutting 
 ///
 /// After a [`DbError::Connection`] every call fails. Open a new session and reload any cached
 /// state, because the new connection may reach a different server.
+#[derive(derive_more::Debug)]
+#[debug("Session {{ close_reason: {close_reason:?}, .. }}")]
 pub struct Session<S = ()> {
     runtime: BackgroundRuntime,
     connection: Connection,
@@ -204,15 +205,6 @@ impl Drop for BackgroundRuntime {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
-    }
-}
-
-impl<S> fmt::Debug for Session<S> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter
-            .debug_struct("Session")
-            .field("close_reason", &self.close_reason)
-            .finish_non_exhaustive()
     }
 }
 

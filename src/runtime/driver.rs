@@ -1,7 +1,6 @@
 //! Selects the I/O driver and runs a thread's main future on it.
 
 use std::cell::Cell;
-use std::fmt;
 use std::future::Future;
 use std::io;
 use std::time::Duration;
@@ -21,23 +20,14 @@ thread_local! {
 }
 
 /// The driver in use on a thread.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "lowercase")]
 pub enum Driver {
+    #[display("io_uring")]
     Uring,
     Epoll,
     #[cfg(feature = "glommio")]
     Glommio,
-}
-
-impl fmt::Display for Driver {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Driver::Uring => "io_uring",
-            Driver::Epoll => "epoll",
-            #[cfg(feature = "glommio")]
-            Driver::Glommio => "glommio",
-        })
-    }
 }
 
 /// The selected driver and the reason for selecting it, for the startup log.

@@ -1,9 +1,9 @@
 //! The settings that select an external PostgreSQL server, before validation.
 
-use std::fmt;
-
 /// Raw connection settings. Empty strings count as unset.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]
+// Omit all fields, as any of them might contain a misplaced password.
+#[debug("ConnectSettings {{ .. }}")]
 pub struct ConnectSettings {
     /// A URL or `keyword=value` pairs. The other fields supply parameters that it omits.
     pub database_url: Option<String>,
@@ -16,11 +16,4 @@ pub struct ConnectSettings {
     pub ssl_mode: Option<String>,
     /// A file path, or `system`.
     pub ssl_root_cert: Option<String>,
-}
-
-impl fmt::Debug for ConnectSettings {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Omit all fields, as any of them might contain a misplaced password.
-        formatter.debug_struct("ConnectSettings").finish_non_exhaustive()
-    }
 }

@@ -1,11 +1,10 @@
 //! Tenant identifiers. Every queue belongs to exactly one tenant.
 
-use std::fmt;
-
 use uuid::Uuid;
 
 /// A tenant's UUID.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("{}", self.as_uuid())]
 pub struct TenantId(u128);
 
 impl TenantId {
@@ -27,11 +26,5 @@ impl TenantId {
 
     pub const fn as_u128(self) -> u128 {
         self.0
-    }
-}
-
-impl fmt::Display for TenantId {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.as_uuid().fmt(formatter)
     }
 }

@@ -1,7 +1,5 @@
 //! Loads the per-queue aggregates that most statistics routes are built from.
 
-use std::ops::AddAssign;
-
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio_postgres::Row;
@@ -20,7 +18,7 @@ pub(super) const PARTITIONS_MAX: i64 = 2_000_000;
 pub(super) const ROWS_MAX: i64 = 20_000_000;
 
 /// Message counts by state.
-#[derive(Clone, Copy, Default, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Default, Serialize, JsonSchema, derive_more::AddAssign)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct MessageCounts {
     /// Currently stored.
@@ -53,17 +51,6 @@ impl MessageCounts {
     /// Pending messages that are not leased.
     pub(super) fn ready(&self) -> i64 {
         (self.pending - self.processing).max(0)
-    }
-}
-
-impl AddAssign for MessageCounts {
-    fn add_assign(&mut self, other: MessageCounts) {
-        self.total += other.total;
-        self.pending += other.pending;
-        self.processing += other.processing;
-        self.completed += other.completed;
-        self.dead_letter += other.dead_letter;
-        self.failed += other.failed;
     }
 }
 

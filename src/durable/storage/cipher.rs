@@ -12,7 +12,6 @@
 //! Random 96-bit nonces collide with probability 2^-33 after 2^32 payloads under one key, and 1 in
 //! 150,000 after 10^12. A collision reveals the XOR of two payloads and allows forgeries.
 
-use std::fmt;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
@@ -29,7 +28,8 @@ const FINGERPRINT_BYTES: usize = 4;
 const HEADER_BYTES: usize = 1 + FINGERPRINT_BYTES + NONCE_LEN;
 
 /// Encrypts and decrypts payloads. The default value has no key and passes plaintext through.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("PayloadCipher({})", if self.has_key() { "redacted" } else { "no key" })]
 pub struct PayloadCipher {
     material: Option<Arc<KeyMaterial>>,
 }
@@ -38,16 +38,6 @@ struct KeyMaterial {
     key: LessSafeKey,
     fingerprint: [u8; FINGERPRINT_BYTES],
     random: SystemRandom,
-}
-
-impl fmt::Debug for PayloadCipher {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(if self.has_key() {
-            "PayloadCipher(redacted)"
-        } else {
-            "PayloadCipher(no key)"
-        })
-    }
 }
 
 /// A payload's storage location. Decryption requires the same value as encryption.

@@ -104,20 +104,22 @@ pub enum OnExpired {
 }
 
 /// Expired messages by outcome. `dlq` counts dead letters, of which each group gets its own.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, schemars::JsonSchema)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    Serialize,
+    schemars::JsonSchema,
+    derive_more::AddAssign,
+)]
 pub struct ExpiredCounts {
     pub dlq: i64,
     /// Republished by `onExpired: "forward"`.
     pub forwarded: i64,
     pub dropped: i64,
-}
-
-impl std::ops::AddAssign for ExpiredCounts {
-    fn add_assign(&mut self, other: ExpiredCounts) {
-        self.dlq += other.dlq;
-        self.forwarded += other.forwarded;
-        self.dropped += other.dropped;
-    }
 }
 
 /// Why a message was moved to the DLQ. `Timer` means that a timer's message could not be pushed.

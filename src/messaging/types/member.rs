@@ -1,6 +1,5 @@
 //! The members of a queue, which are the workers and subscribers of sessions, and their listing.
 
-use std::fmt;
 use std::sync::Arc;
 
 use schemars::JsonSchema;
@@ -10,7 +9,10 @@ use super::QueueAddress;
 
 /// Identifies a member to other clients, and orders the listing. It is random, so it reveals
 /// nothing about the session, and it stays the same when the queue moves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display,
+)]
+#[display("{_0:016x}")]
 pub struct MemberId(pub u64);
 
 impl MemberId {
@@ -26,12 +28,6 @@ impl MemberId {
 
     pub(crate) fn successor(self) -> MemberId {
         MemberId(self.0.saturating_add(1))
-    }
-}
-
-impl fmt::Display for MemberId {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{:016x}", self.0)
     }
 }
 

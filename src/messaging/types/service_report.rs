@@ -1,6 +1,5 @@
 //! What a queue's home shard tells the monitoring about its service, about once per second.
 
-use std::ops::AddAssign;
 use std::sync::Arc;
 
 use super::{Member, UserFailures};
@@ -42,7 +41,7 @@ pub struct CallError {
 }
 
 /// The current counts of a service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::AddAssign)]
 pub struct ServiceLoad {
     pub workers: u64,
     pub slots: u64,
@@ -118,18 +117,5 @@ impl RecentCalls {
             self.last_handler_error = Some((message, now));
         }
         self.last_error = Some(CallError { outcome, code: detail, at: now });
-    }
-}
-
-impl AddAssign for ServiceLoad {
-    fn add_assign(&mut self, other: ServiceLoad) {
-        self.workers += other.workers;
-        self.slots += other.slots;
-        self.avoided_workers += other.avoided_workers;
-        self.running += other.running;
-        self.waiting += other.waiting;
-        self.deferred += other.deferred;
-        self.late_running += other.late_running;
-        self.late_waiting += other.late_waiting;
     }
 }

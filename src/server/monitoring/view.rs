@@ -1,6 +1,5 @@
 //! The input and the output of the routes about the broker itself.
 
-use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -47,21 +46,15 @@ pub(crate) struct BrokerState {
 }
 
 /// Adds the state that only the core that serves the request can read.
+#[derive(derive_more::Deref)]
 pub(crate) struct BrokerView<'a> {
+    #[deref(forward)]
     pub(crate) state: &'a BrokerState,
     /// This core's links to the leaders, by log group.
     pub(crate) leader_clients: &'a [Rc<LeaderClient>],
     /// This core's links to the other brokers.
     pub(crate) owner_client: &'a OwnerClient,
     pub(crate) is_stopping: bool,
-}
-
-impl Deref for BrokerView<'_> {
-    type Target = BrokerState;
-
-    fn deref(&self) -> &BrokerState {
-        self.state
-    }
 }
 
 impl BrokerState {

@@ -1,7 +1,6 @@
 //! The hold of a higher layer on a queue, and the state that it keeps in the registry.
 
 use std::any::Any;
-use std::ops::Deref;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
@@ -10,7 +9,7 @@ use queen_types::MonoTime;
 
 /// Keeps a queue from being collected as idle. A queue has at most one, on its home shard; see
 /// [`Shard::attach`](crate::shard::Shard::attach).
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct Attachment(Arc<SharedQueue>);
 
 impl Attachment {
@@ -39,15 +38,6 @@ impl Attachment {
         } else {
             self.state.fetch_and(!flag, Ordering::SeqCst);
         }
-    }
-}
-
-impl Deref for Attachment {
-    type Target = Arc<SharedQueue>;
-
-    #[inline]
-    fn deref(&self) -> &Arc<SharedQueue> {
-        &self.0
     }
 }
 

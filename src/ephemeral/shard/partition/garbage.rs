@@ -1,12 +1,11 @@
 //! Frees large collections incrementally, because dropping millions of messages at once would stall
 //! the shard.
 
-use std::fmt;
-
 use queen_types::limits::EXPIRE_STEP_MAX;
 
 /// Collections that are waiting to be freed. Advancing an iterator drops one entry.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("Garbage({})", _0.len())]
 pub(crate) struct Garbage(Vec<Box<dyn Iterator<Item = ()> + Send>>);
 
 impl Garbage {
@@ -29,11 +28,5 @@ impl Garbage {
         {
             self.0.pop();
         }
-    }
-}
-
-impl fmt::Debug for Garbage {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_tuple("Garbage").field(&self.0.len()).finish()
     }
 }

@@ -1,17 +1,23 @@
 //! Access levels, which routes require and token roles grant.
 
+use strum::{EnumString, IntoStaticStr, VariantArray};
+
 /// An access level. Levels form a lattice: `Authenticated` < `EndUser` < `Read`, `Write` <
 /// `ReadWrite` < `Admin`. Neither of `Read` and `Write` includes the other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, EnumString, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Access {
     /// Any valid token, regardless of roles.
+    #[strum(serialize = "none")]
     Authenticated,
     /// Call, publish, subscribe and list members over a session, within limits per subject. No
     /// route accepts it, and any other role replaces it.
     EndUser,
     /// Inspect state without changing it.
+    #[strum(serialize = "read-only")]
     Read,
     /// Push messages.
+    #[strum(serialize = "write-only")]
     Write,
     /// Everything except administration.
     ReadWrite,
@@ -19,24 +25,9 @@ pub enum Access {
     Admin,
 }
 
-const _: () = {
-    let mut index = 0;
-    while index < Access::ALL.len() {
-        assert!(Access::ALL[index] as usize == index);
-        index += 1;
-    }
-};
-
 impl Access {
     /// All levels in declaration order. The protocol between brokers depends on this order.
-    pub const ALL: [Access; 6] = [
-        Access::Authenticated,
-        Access::EndUser,
-        Access::Read,
-        Access::Write,
-        Access::ReadWrite,
-        Access::Admin,
-    ];
+    pub const ALL: &[Access] = Access::VARIANTS;
 
     /// Returns the lowest level that includes both.
     pub fn join(self, other: Access) -> Access {
@@ -56,20 +47,12 @@ impl Access {
 
     /// The role name used in tokens and error messages.
     pub fn name(self) -> &'static str {
-        match self {
-            Access::Authenticated => "none",
-            Access::EndUser => "end-user",
-            Access::Read => "read-only",
-            Access::Write => "write-only",
-            Access::ReadWrite => "read-write",
-            Access::Admin => "admin",
-        }
+        self.into()
     }
 
     /// Parses a role name. Unknown roles grant only [`Access::Authenticated`].
     pub fn from_role(role: &str) -> Access {
-        let named = Access::ALL.into_iter().find(|level| level.name() == role);
-        named.unwrap_or(Access::Authenticated)
+        role.parse().unwrap_or(Access::Authenticated)
     }
 }
 
@@ -88,7 +71,7 @@ mod tests {
             (ReadWrite, vec![Authenticated, EndUser, Read, Write, ReadWrite]),
             (Admin, Access::ALL.to_vec()),
         ] {
-            for needed in Access::ALL {
+            for &needed in Access::ALL {
                 let includes = level.includes(needed);
                 assert_eq!(includes, included.contains(&needed), "{level:?} {needed:?}");
             }
@@ -97,12 +80,12 @@ mod tests {
 
     #[test]
     fn join_is_least_upper_bound() {
-        for one in Access::ALL {
-            for other in Access::ALL {
+        for &one in Access::ALL {
+            for &other in Access::ALL {
                 let both = one.join(other);
                 assert_eq!(both, other.join(one));
                 assert!(both.includes(one) && both.includes(other));
-                for level in Access::ALL {
+                for &level in Access::ALL {
                     let includes = level.includes(one) && level.includes(other);
                     assert_eq!(level.includes(both), includes, "{level:?}: {one:?} {other:?}");
                 }
@@ -112,7 +95,7 @@ mod tests {
 
     #[test]
     fn role_names_round_trip() {
-        for level in Access::ALL {
+        for &level in Access::ALL {
             assert_eq!(Access::from_role(level.name()), level);
         }
         assert_eq!(Access::from_role("Admin"), Authenticated);

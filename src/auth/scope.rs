@@ -10,7 +10,8 @@ pub const SCOPE_CLAIM: &str = "queen_scope";
 const SUBJECT: &str = "{sub}";
 
 /// The kind of thing that a name refers to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Class {
     Ephemeral,
     Durable,
@@ -18,7 +19,8 @@ pub enum Class {
 }
 
 /// What a token may do with a name. No action implies another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Action {
     Produce,
     Consume,
@@ -80,11 +82,7 @@ impl Class {
 
     /// The key in the claim.
     pub fn name(self) -> &'static str {
-        match self {
-            Class::Ephemeral => "ephemeral",
-            Class::Durable => "durable",
-            Class::Kv => "kv",
-        }
+        self.into()
     }
 
     fn noun(self) -> &'static str {
@@ -101,11 +99,7 @@ impl Action {
 
     /// The key in the claim.
     pub fn name(self) -> &'static str {
-        match self {
-            Action::Produce => "produce",
-            Action::Consume => "consume",
-            Action::Manage => "manage",
-        }
+        self.into()
     }
 }
 
@@ -149,10 +143,9 @@ impl Scope {
         let mut scope = Scope::default();
         let mut bytes_left: usize = 16 * 1024;
         for (class, actions) in claim.as_object().ok_or(Malformed)? {
-            let class = Class::ALL.into_iter().find(|it| it.name() == class).ok_or(Malformed)?;
+            let class: Class = class.parse().or(Err(Malformed))?;
             for (action, patterns) in actions.as_object().ok_or(Malformed)? {
-                let action =
-                    Action::ALL.into_iter().find(|it| it.name() == action).ok_or(Malformed)?;
+                let action: Action = action.parse().or(Err(Malformed))?;
                 for pattern in patterns.as_array().ok_or(Malformed)? {
                     let pattern = Pattern::parse(pattern.as_str().ok_or(Malformed)?, subject)?;
                     bytes_left = bytes_left.checked_sub(pattern.text.len()).ok_or(Malformed)?;

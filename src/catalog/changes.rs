@@ -78,7 +78,7 @@ impl ReadStatements {
         let mut changes = Changes {
             revision,
             complete: since.is_none(),
-            paused: PauseTarget::ALL.into_iter().filter(is_paused).collect(),
+            paused: PauseTarget::ALL.iter().copied().filter(is_paused).collect(),
             ..Changes::default()
         };
         let mut declare = |row: &Row| {

@@ -96,11 +96,7 @@ impl PolicyRow {
             tenant: tenant_of(row)?,
             name: row.try_get("name")?,
             pattern: row.try_get("pattern")?,
-            class: match row.try_get("class")? {
-                "ephemeral" => PolicyClass::Ephemeral,
-                "durable" => PolicyClass::Durable,
-                _ => PolicyClass::All,
-            },
+            class: row.try_get::<_, &str>("class")?.parse().unwrap_or_default(),
             priority: row.try_get("priority")?,
             definition: PolicyDefinition {
                 message_ttl_ms: limit_of(row, "message_ttl_ms")?,

@@ -221,7 +221,7 @@ impl<S: Shards> CatalogQueue<S> {
 
     /// Applies the database's switches. Unsaved local changes take precedence.
     pub(super) fn apply_stored_pauses(&mut self, paused: &[PauseTarget]) {
-        for target in PauseTarget::ALL {
+        for &target in PauseTarget::ALL {
             if !self.unsaved_switches.contains_key(&target) {
                 self.shards.set_enabled(target, !paused.contains(&target));
             }

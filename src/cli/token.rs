@@ -38,8 +38,7 @@ struct ScopeEntry {
 
 fn scope_entry(text: &str) -> Result<ScopeEntry, &'static str> {
     let entry = text.split_once(':').and_then(|(name, pattern)| {
-        let class = Class::ALL.into_iter().find(|class| class.name() == name)?;
-        Some(ScopeEntry { class, pattern: pattern.to_owned() })
+        Some(ScopeEntry { class: name.parse().ok()?, pattern: pattern.to_owned() })
     });
     entry.ok_or("expected ephemeral:NAME, durable:NAME or kv:NAME")
 }

@@ -131,7 +131,7 @@ impl ConnectOptions {
             ("PGOPTIONS", self.config.get_options().map(Into::into)),
             ("PGCHANNELBINDING", channel_binding.map(Into::into)),
             ("PGTARGETSESSIONATTRS", Some("read-write".to_owned())),
-            ("PGSSLMODE", Some(SslMode::NAMES[self.tls.mode as usize].to_owned())),
+            ("PGSSLMODE", Some(self.tls.mode.to_string())),
             ("PGSSLROOTCERT", roots),
             ("PGSSLCERT", certificate.map(text)),
             ("PGSSLKEY", key.map(text)),
@@ -293,7 +293,7 @@ impl<'a> OptionsParser<'a> {
         let mode = match self.resolve("sslmode", "PG_SSLMODE", &settings.ssl_mode) {
             None if is_system => SslMode::VerifyFull,
             None => SslMode::Prefer,
-            Some(input) => SslMode::parse(&input.value).unwrap_or_else(|| {
+            Some(input) => input.value.parse().unwrap_or_else(|_| {
                 self.errors.push(format!(
                     "{}: sslmode must be disable, allow, prefer, require, verify-ca or verify-full",
                     input.setting

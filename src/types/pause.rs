@@ -1,13 +1,18 @@
 //! The operations that an operator can pause (see docs/operations/runbook.md).
 
+use strum::{IntoStaticStr, VariantArray};
+
 /// A pause switch. It applies to all tenants and to all brokers that share the database.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum PauseTarget {
     /// All ephemeral routes.
     Ephemeral,
     /// Durable pushes, which are spooled to disk while paused.
+    #[strum(serialize = "pushes")]
     Push,
     /// Durable pops, which are rejected while paused.
+    #[strum(serialize = "pops")]
     Pop,
     /// KV and lock requests.
     Kv,
@@ -18,25 +23,11 @@ pub enum PauseTarget {
 }
 
 impl PauseTarget {
-    pub const ALL: [PauseTarget; 6] = [
-        PauseTarget::Ephemeral,
-        PauseTarget::Push,
-        PauseTarget::Pop,
-        PauseTarget::Kv,
-        PauseTarget::TimerScheduling,
-        PauseTarget::TimerFiring,
-    ];
+    pub const ALL: &[PauseTarget] = PauseTarget::VARIANTS;
 
     /// The switch's name in `/health` and in metrics.
     pub fn switch_name(self) -> &'static str {
-        match self {
-            PauseTarget::Ephemeral => "ephemeral",
-            PauseTarget::Push => "pushes",
-            PauseTarget::Pop => "pops",
-            PauseTarget::Kv => "kv",
-            PauseTarget::TimerScheduling => "timer-scheduling",
-            PauseTarget::TimerFiring => "timer-firing",
-        }
+        self.into()
     }
 
     /// The switch's key in the database.

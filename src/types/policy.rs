@@ -25,6 +25,8 @@ impl QueueClass {
 /// The storage classes to which a policy applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[derive(strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum PolicyClass {
     #[default]
     All,
@@ -35,11 +37,7 @@ pub enum PolicyClass {
 impl PolicyClass {
     /// The value in JSON and in the database.
     pub fn name(self) -> &'static str {
-        match self {
-            PolicyClass::All => "all",
-            PolicyClass::Ephemeral => "ephemeral",
-            PolicyClass::Durable => "durable",
-        }
+        self.into()
     }
 
     fn includes(self, class: QueueClass) -> bool {

@@ -123,7 +123,8 @@ pub struct ExpiredCounts {
 }
 
 /// Why a message was moved to the DLQ. `Timer` means that a timer's message could not be pushed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum DeadLetterReason {
     /// A consumer sent a `dlq` ack, or PostgreSQL rejected a spooled message.
     Rejected,
@@ -140,12 +141,7 @@ pub enum DeadLetterReason {
 
 impl DeadLetterReason {
     pub fn name(self) -> &'static str {
-        match self {
-            DeadLetterReason::Rejected => "rejected",
-            DeadLetterReason::DeliveryLimit => "delivery_limit",
-            DeadLetterReason::Timer => "timer",
-            DeadLetterReason::Expired { .. } => "expired",
-        }
+        self.into()
     }
 
     pub(crate) fn expiry(self) -> Option<(i64, &'static str)> {

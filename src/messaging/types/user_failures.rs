@@ -67,7 +67,7 @@ impl WorstUsers {
     }
 
     fn discount(&self, mut outcomes: OutcomeCounts) -> OutcomeCounts {
-        for outcome in CallOutcome::ALL {
+        for &outcome in CallOutcome::ALL {
             let mut counts = Vec::from_iter(self.users.iter().map(|(_, counts)| counts[outcome]));
             counts.sort_unstable_by_key(|&count| Reverse(count));
             let limit = counts.get(USERS_MIN - 1).copied().unwrap_or(0);

@@ -120,7 +120,7 @@ fn requests(out: &mut Exposition, broker: &BrokerState, totals: &Totals) {
 
 fn pauses(out: &mut Exposition, paused: &[PauseTarget]) {
     let family = out.gauge("queen_paused", "Whether a pause switch is set");
-    for target in PauseTarget::ALL {
+    for &target in PauseTarget::ALL {
         family.series(&[("switch", &target.switch_name())], u64::from(paused.contains(&target)));
     }
 }

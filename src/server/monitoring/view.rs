@@ -69,7 +69,7 @@ impl BrokerState {
             PauseTarget::TimerScheduling => durable.timer_scheduling,
             PauseTarget::TimerFiring => durable.timer_firing,
         };
-        PauseTarget::ALL.into_iter().filter(is_paused).collect()
+        PauseTarget::ALL.iter().copied().filter(is_paused).collect()
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) fn requests(encodings: &mut Encodings) {
     }
     let mut request = Request::for_test("/path", "/path?query", "body");
     request.pop_default_timeout_ms = 7;
-    for access in Access::ALL {
+    for &access in Access::ALL {
         request.principal = Principal::new(access, None);
         let [(_, payload), ..] = forwarded_payloads(&request);
         encodings.add(format!("peer request as {access:?}"), hex(&payload));

@@ -17,7 +17,7 @@ use super::process::{ProcessId, server_processes};
 use super::progress::StartupMonitor;
 use super::server_log::ServerLog;
 use super::socket_dir;
-use super::{CLEANUP_TIMEOUT, DATABASE, PORT, USER};
+use super::{CLEANUP_TIMEOUT, PORT};
 
 /// How the server was stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,8 +165,7 @@ impl Postmaster {
         let Some(dir) = &self.socket_dir else {
             return ProbeResult::NoResponse;
         };
-        let socket = socket_dir::socket_path(dir, self.port);
-        probe::probe(&socket, USER, DATABASE)
+        probe::probe(dir, self.port)
     }
 
     /// Whether the socket listed in `postmaster.pid` was deleted, for example by a /tmp cleaner,

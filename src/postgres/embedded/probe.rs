@@ -1,22 +1,14 @@
-//! Readiness probe, like `pg_isready`. It implements the startup handshake directly (PostgreSQL
-//! manual, "Frontend/Backend Protocol") so that every read and write has a timeout.
+//! Readiness probe, like `pg_isready`.
 
-use std::io::{self, Read, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use socket2::{Domain, SockAddr, Socket, Type};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Config, Error, NoTls};
 
-/// Applies to each socket operation.
-const TIMEOUT_MS: u64 = 1_000;
-const RESPONSE_BYTES_MAX: usize = 16 * 1024;
+use super::{DATABASE, USER};
 
-/// Version 3.0 of the protocol.
-const PROTOCOL: u32 = 196_608;
-
-// SQLSTATE codes.
-const CANNOT_CONNECT_NOW: &str = "57P03";
-const TOO_MANY_CONNECTIONS: &str = "53300";
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ProbeResult {
@@ -30,130 +22,90 @@ pub(super) enum ProbeResult {
     NoResponse,
 }
 
-pub(super) fn probe(socket: &Path, user: &str, database: &str) -> ProbeResult {
-    match handshake(socket, user, database) {
-        Ok(response) => parse_response(&response),
+pub(super) fn probe(socket_dir: &Path, port: u16) -> ProbeResult {
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
+        return ProbeResult::NoResponse;
+    };
+    let attempt = async { tokio::time::timeout(TIMEOUT, log_in(socket_dir, port)).await };
+    match runtime.block_on(attempt) {
+        Ok(Ok(())) => ProbeResult::Ready,
+        Ok(Err(err)) => classify(&err),
         Err(_) => ProbeResult::NoResponse,
     }
 }
 
-fn handshake(path: &Path, user: &str, database: &str) -> io::Result<Vec<u8>> {
-    let limit = Duration::from_millis(TIMEOUT_MS);
-    let mut socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // A plain connect would block if the accept backlog is full.
-    socket.connect_timeout(&SockAddr::unix(path)?, limit)?;
-    socket.set_read_timeout(Some(limit))?;
-    socket.set_write_timeout(Some(limit))?;
-    socket.write_all(&startup_message(user, database))?;
-    let mut response = Vec::new();
-    let mut chunk = [0; 4096];
-    // `ReadyForQuery` comes after several other messages.
-    while parse_response(&response) == ProbeResult::NoResponse
-        && response.len() < RESPONSE_BYTES_MAX
-    {
-        match socket.read(&mut chunk)? {
-            0 => break,
-            count => response.extend_from_slice(&chunk[..count]),
-        }
-    }
+async fn log_in(socket_dir: &Path, port: u16) -> Result<(), Error> {
+    let mut config = Config::new();
+    config.host_path(socket_dir).port(port).user(USER).dbname(DATABASE);
+    let (client, connection) = config.connect(NoTls).await?;
     // Best-effort `Terminate`, so that the server does not log an unexpected disconnect.
-    let _ = socket.write_all(&[b'X', 0, 0, 0, 4]);
-    Ok(response)
+    drop(client);
+    let _ = connection.await;
+    Ok(())
 }
 
-fn startup_message(user: &str, database: &str) -> Vec<u8> {
-    let mut body = PROTOCOL.to_be_bytes().to_vec();
-    for word in ["user", user, "database", database] {
-        body.extend_from_slice(word.as_bytes());
-        body.push(0);
-    }
-    body.push(0);
-    let bytes = u32::try_from(body.len() + 4).expect("a startup message is short");
-    [bytes.to_be_bytes().as_slice(), &body].concat()
-}
-
-/// Interprets the messages received so far. Each has a type byte, a four-byte length that includes
-/// itself, and a body.
-fn parse_response(mut messages: &[u8]) -> ProbeResult {
-    while let Some((head, rest)) = messages.split_first_chunk::<5>() {
-        let [tag, length @ ..] = *head;
-        let length = u32::from_be_bytes(length) as usize;
-        let Some((body, next)) =
-            length.checked_sub(4).and_then(|length| rest.split_at_checked(length))
-        else {
-            break;
-        };
-        match tag {
-            b'Z' => return ProbeResult::Ready,
-            b'E' => return parse_error(body),
-            _ => messages = next,
-        }
-    }
-    ProbeResult::NoResponse
-}
-
-/// Parses an `ErrorResponse`, whose fields are a type byte and a NUL-terminated string.
-fn parse_error(body: &[u8]) -> ProbeResult {
-    let field = |tag: u8| {
-        let fields = body.split(|byte| *byte == 0);
-        let text = fields.filter_map(|field| field.split_first());
-        let mut text = text.filter(|(first, _)| **first == tag);
-        text.next().map(|(_, text)| String::from_utf8_lossy(text).into_owned()).unwrap_or_default()
+fn classify(err: &Error) -> ProbeResult {
+    let Some(err) = err.as_db_error() else {
+        return ProbeResult::NoResponse;
     };
-    let code = field(b'C');
-    match code.as_str() {
-        CANNOT_CONNECT_NOW => ProbeResult::NotReady,
-        TOO_MANY_CONNECTIONS => ProbeResult::Ready,
-        _ => ProbeResult::Rejected(format!("{code} {}", field(b'M'))),
+    match *err.code() {
+        SqlState::CANNOT_CONNECT_NOW => ProbeResult::NotReady,
+        SqlState::TOO_MANY_CONNECTIONS => ProbeResult::Ready,
+        _ => ProbeResult::Rejected(format!("{} {}", err.code().code(), err.message())),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::io::{self, Write};
+    use std::os::unix::net::UnixListener;
+    use std::path::PathBuf;
 
-    fn message(tag: u8, body: &[u8]) -> Vec<u8> {
-        let bytes = u32::try_from(body.len() + 4).unwrap();
-        [&[tag], bytes.to_be_bytes().as_slice(), body].concat()
+    use socket2::{Domain, SockAddr, Socket, Type};
+
+    use super::*;
+    use crate::embedded::PORT;
+    use crate::embedded::socket_dir::socket_path;
+
+    fn new_dir() -> PathBuf {
+        let dir = std::env::temp_dir().join(format!("probe-{}", uuid::Uuid::new_v4()));
+        std::fs::create_dir(&dir).unwrap();
+        dir
     }
 
-    #[test]
-    fn ready_needs_complete_handshake() {
-        let mut greeting = message(b'R', &[0; 4]);
-        greeting.extend(message(b'S', b"server_version\x0015\0"));
-        greeting.extend(message(b'Z', b"I"));
-        for end in 0..greeting.len() {
-            assert_eq!(parse_response(&greeting[..end]), ProbeResult::NoResponse, "{end}");
-        }
-        assert_eq!(parse_response(&greeting), ProbeResult::Ready);
+    /// Classifies the error of a server that refuses the login with this SQLSTATE.
+    fn refusal(code: &str) -> ProbeResult {
+        let dir = new_dir();
+        let listener = UnixListener::bind(socket_path(&dir, PORT)).unwrap();
+        let body = format!("SFATAL\0C{code}\0Mno entry\0\0");
+        std::thread::spawn(move || {
+            let (mut socket, _) = listener.accept()?;
+            socket.write_all(&[b'E', 0, 0, 0, body.len() as u8 + 4])?;
+            socket.write_all(body.as_bytes())?;
+            io::copy(&mut socket, &mut io::sink())
+        });
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let err = runtime.block_on(log_in(&dir, PORT)).unwrap_err();
+        std::fs::remove_dir_all(dir).unwrap();
+        classify(&err)
     }
 
     #[test]
     fn classifies_errors_by_sqlstate() {
-        let error = |code: &str| {
-            let body = format!("SFATAL\0C{code}\0Mno entry\0\0");
-            parse_response(&message(b'E', body.as_bytes()))
-        };
-        assert_eq!(error("57P03"), ProbeResult::NotReady);
-        assert_eq!(error("53300"), ProbeResult::Ready);
-        assert_eq!(error("28000"), ProbeResult::Rejected("28000 no entry".to_owned()));
-    }
-
-    #[test]
-    fn ignores_invalid_lengths() {
-        assert_eq!(parse_response(b"Z\0\0\0\0"), ProbeResult::NoResponse);
-        assert_eq!(parse_response(b"Z\xff\xff\xff\xff"), ProbeResult::NoResponse);
+        assert_eq!(refusal("57P03"), ProbeResult::NotReady);
+        assert_eq!(refusal("53300"), ProbeResult::Ready);
+        assert_eq!(refusal("28000"), ProbeResult::Rejected("28000 no entry".to_owned()));
     }
 
     #[test]
     fn missing_or_hung_server_times_out() {
-        let path = std::env::temp_dir().join(format!("probe-{}", uuid::Uuid::new_v4()));
-        assert_eq!(probe(&path, "queen", "postgres"), ProbeResult::NoResponse);
-        let address = SockAddr::unix(&path).unwrap();
+        let dir = new_dir();
+        assert_eq!(probe(&dir, PORT), ProbeResult::NoResponse);
+        let address = SockAddr::unix(socket_path(&dir, PORT)).unwrap();
         let listener = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
         listener.bind(&address).unwrap();
         listener.listen(1).unwrap();
-        assert_eq!(probe(&path, "queen", "postgres"), ProbeResult::NoResponse);
+        assert_eq!(probe(&dir, PORT), ProbeResult::NoResponse);
         // Fill the accept backlog.
         let mut backlog = Vec::new();
         loop {
@@ -165,8 +117,8 @@ mod tests {
             backlog.push(socket);
             assert!(backlog.len() < 100);
         }
-        assert_eq!(probe(&path, "queen", "postgres"), ProbeResult::NoResponse);
+        assert_eq!(probe(&dir, PORT), ProbeResult::NoResponse);
         drop((backlog, listener));
-        std::fs::remove_file(&path).unwrap();
+        std::fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -155,6 +155,10 @@ pub struct EngineStatus {
     pub terms_started: LocalCounter,
     /// The sum of [`QueueTraffic::dedup_misses`] since startup.
     pub dedup_misses: LocalCounter,
+    /// Number of spooled messages that the database rejected and that were dead-lettered.
+    pub spool_failures: LocalCounter,
+    /// Number of parked long polls.
+    pub waiting: LocalCounter,
     pub waiting_pops: Arc<WaitingPops>,
     pub spooled_partitions: Arc<SpooledPartitions>,
     /// Shared by the engines of all log groups, as are the next three fields.
@@ -165,11 +169,9 @@ pub struct EngineStatus {
     needs_ping: AtomicBool,
     term: AtomicI64,
     spool_damage: ArcSwapOption<String>,
-    spool_failures: AtomicU64,
     spooled: AtomicU64,
     spooled_bytes: AtomicU64,
     spool_backlogs: Mutex<Vec<SpoolBacklog>>,
-    waiting: AtomicU64,
 }
 
 impl EngineStatus {
@@ -270,24 +272,6 @@ impl EngineStatus {
 
     pub(crate) fn set_spool_damage(&self, damage: Option<String>) {
         self.spool_damage.store(damage.map(Arc::new));
-    }
-
-    /// Number of spooled messages that the database rejected and that were dead-lettered.
-    pub fn spool_failures(&self) -> u64 {
-        self.spool_failures.load(Relaxed)
-    }
-
-    pub(crate) fn count_spool_failure(&self) {
-        self.spool_failures.fetch_add(1, Relaxed);
-    }
-
-    /// Number of parked long polls.
-    pub fn waiting(&self) -> u64 {
-        self.waiting.load(Relaxed)
-    }
-
-    pub(crate) fn set_waiting(&self, pops: usize) {
-        self.waiting.store(pops as u64, Relaxed);
     }
 
     /// Records the events of a committed batch, and logs the first miss of the dedup cache.

@@ -98,6 +98,11 @@ impl CoreCounters {
         self.requests.get() + self.sessions.operations.get()
     }
 
+    /// Error responses and session errors.
+    pub fn errors(&self) -> u64 {
+        self.rejected.get() + self.sessions.errors.counts().map(|(_, count)| count).sum::<u64>()
+    }
+
     /// HTTP connections and sessions.
     pub fn open_connections(&self) -> u64 {
         self.connections.get() + self.sessions.open.get()
@@ -115,27 +120,6 @@ impl CoreCounters {
             thread => thread_cpu_time(thread),
         }
     }
-}
-
-/// A snapshot of [`CoreCounters`], summed over all cores. Requests, rejections and connections
-/// include those of sessions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Totals {
-    pub requests: u64,
-    pub rejected: u64,
-    pub accepted: u64,
-    pub connections: u64,
-    pub parked: u64,
-    pub pushed: u64,
-    pub popped: u64,
-    pub acked: u64,
-    pub dropped_bounds: u64,
-    pub dropped_ttl: u64,
-    pub queues_expired: u64,
-    pub groups_expired: u64,
-    pub forwarded: u64,
-    pub dropped_retry: u64,
-    pub dropped_abandoned: u64,
 }
 
 /// The counters of all cores and the process start time.
@@ -169,33 +153,16 @@ impl MetricsRegistry {
         self.started.elapsed()
     }
 
-    pub fn totals(&self) -> Totals {
-        let mut totals = Totals::default();
-        for core in &self.cores {
-            totals.requests += core.received_requests();
-            totals.rejected += core.rejected.get();
-            totals.rejected += core.sessions.errors.counts().map(|(_, count)| count).sum::<u64>();
-            totals.accepted += core.accepted.get();
-            totals.connections += core.open_connections();
-            totals.parked += core.parked.get();
-            totals.pushed += core.pushed.get();
-            totals.popped += core.popped.get();
-            totals.acked += core.acked.get();
-            totals.dropped_bounds += core.dropped_bounds.get();
-            totals.dropped_ttl += core.dropped_ttl.get();
-            totals.queues_expired += core.queues_expired.get();
-            totals.groups_expired += core.groups_expired.get();
-            totals.forwarded += core.forwarded.get();
-            totals.dropped_retry += core.dropped_retry.get();
-            totals.dropped_abandoned += core.dropped_abandoned.get();
-        }
-        totals
+    /// Sums a value over all cores.
+    pub fn sum(&self, read: fn(&CoreCounters) -> u64) -> u64 {
+        self.cores.iter().map(|core| read(core)).sum()
     }
 
     /// Mean requests per second since startup.
     pub fn request_rate(&self) -> f64 {
         let seconds = self.uptime().as_secs_f64();
-        if seconds > 0.0 { self.totals().requests as f64 / seconds } else { 0.0 }
+        let requests = self.sum(CoreCounters::received_requests);
+        if seconds > 0.0 { requests as f64 / seconds } else { 0.0 }
     }
 }
 
@@ -211,10 +178,9 @@ mod tests {
         metrics.core(0).connections.set(5);
         metrics.core(0).connections.set(1);
         metrics.core(1).dropped_retry.add(3);
-        let totals = metrics.totals();
-        assert_eq!(totals.pushed, 7);
-        assert_eq!(totals.connections, 1);
-        assert_eq!(totals.dropped_retry, 3);
+        assert_eq!(metrics.sum(|core| core.pushed.get()), 7);
+        assert_eq!(metrics.sum(CoreCounters::open_connections), 1);
+        assert_eq!(metrics.sum(|core| core.dropped_retry.get()), 3);
     }
 
     #[test]

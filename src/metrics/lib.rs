@@ -17,7 +17,7 @@ mod requests;
 mod sessions;
 
 pub use calls::{CallOutcome, CallStats, CallTally, OutcomeCounts};
-pub use counters::{CoreCounters, LocalCounter, MetricsRegistry, Totals};
+pub use counters::{CoreCounters, LocalCounter, MetricsRegistry};
 pub use durations::{Durations, Percentiles};
 pub use exposition::{Exposition, Family, Value};
 pub use histogram::{Distribution, LocalHistogram};

@@ -38,19 +38,6 @@ impl State {
     }
 }
 
-/// Counters since startup.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Totals {
-    /// Connections opened by the engine and the catalog.
-    pub(crate) sessions: u64,
-    /// Catalog transactions.
-    pub(crate) transactions: u64,
-    /// Requests committed by those transactions.
-    pub(crate) changes: u64,
-    pub(crate) messages: Traffic,
-    pub(crate) spool_failures: u64,
-}
-
 /// The live status, shared by all threads.
 #[derive(Debug)]
 pub struct Status {
@@ -102,7 +89,8 @@ impl Status {
         self.engines.iter().map(|engine| engine.pulse.silence()).max().unwrap_or_default()
     }
 
-    fn sum(&self, count: impl Fn(&EngineStatus) -> u64) -> u64 {
+    /// Sums a value over all engines.
+    pub(crate) fn sum(&self, count: impl Fn(&EngineStatus) -> u64) -> u64 {
         self.engines.iter().map(|engine| count(engine)).sum()
     }
 
@@ -135,22 +123,11 @@ impl Status {
         (self.sum(|engine| engine.spooled().0), self.sum(|engine| engine.spooled().1))
     }
 
-    /// Number of parked durable long polls.
-    pub(crate) fn waiting(&self) -> u64 {
-        self.sum(EngineStatus::waiting)
-    }
-
-    pub(crate) fn totals(&self) -> Totals {
+    /// Message counts since startup.
+    pub(crate) fn traffic(&self) -> Traffic {
         let mut messages = Traffic::default();
         self.engines.iter().for_each(|engine| messages += engine.traffic());
-        Totals {
-            sessions: self.sum(|engine| engine.connection.connects())
-                + self.catalog.connection.connects(),
-            transactions: self.catalog.transactions(),
-            changes: self.catalog.changes(),
-            messages,
-            spool_failures: self.sum(EngineStatus::spool_failures),
-        }
+        messages
     }
 }
 

@@ -122,7 +122,7 @@ impl Engine {
             self.responder.flush();
         }
         let waiting = self.leader.as_ref().map_or(0, |leader| leader.scheduler.waiting_pops());
-        self.config.status.set_waiting(waiting);
+        self.config.status.waiting.set(waiting as u64);
         if self.housekeeping_at.elapsed() >= HOUSEKEEPING_INTERVAL {
             self.housekeeping();
         }

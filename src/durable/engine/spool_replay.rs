@@ -120,7 +120,7 @@ impl Engine {
                     tracing::warn!(
                         "PostgreSQL rejected a spooled message; it was dead-lettered: {reason}"
                     );
-                    self.config.status.count_spool_failure();
+                    self.config.status.spool_failures.add(1);
                     replay.consecutive_rejections += 1;
                 } else {
                     replay.consecutive_rejections = 0;

@@ -28,7 +28,7 @@ pub(super) fn usage(broker: &BrokerState) -> Vec<BudgetUsage> {
     let messaging = broker.messaging.budget();
     let cores = || metrics.cores().iter();
     let core_buffer_bytes = cores().map(|core| core.connection_buffer_bytes()).max();
-    let long_polls = status.engines.iter().map(|engine| engine.waiting()).max();
+    let long_polls = status.engines.iter().map(|engine| engine.waiting.get()).max();
     // New requests may use half of the limit.
     let link_bytes = 2 * budgets.link_bytes.load(Ordering::Relaxed);
     let with_tenancy = [

@@ -186,7 +186,7 @@ pub(crate) fn spool_status(broker: &BrokerView<'_>) -> JsonResponse {
     JsonResponse::ok(&SpoolStatus {
         pending,
         bytes,
-        failed: broker.status.totals().spool_failures,
+        failed: broker.status.sum(|engine| engine.spool_failures.get()),
         db_healthy: state.database == Database::Connected,
         worker: match state.database {
             Database::Off => "off",

@@ -13,7 +13,7 @@ use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
 use queen_auth::AuthError;
 use queen_metrics::{
-    Interval, Latencies, MessageRates, ProcessStats, lock, per_second, unix_now_us,
+    CoreCounters, Interval, Latencies, MessageRates, ProcessStats, lock, per_second, unix_now_us,
 };
 
 /// Rates are averages over the bucket. Other values are from its end.
@@ -60,13 +60,17 @@ struct Reading {
 
 impl Reading {
     fn take(sources: &Sources) -> Reading {
-        let totals = sources.metrics.totals();
+        let metrics = &sources.metrics;
         Reading {
             time_us: unix_now_us(),
-            requests: totals.requests,
-            errors: totals.rejected,
-            ephemeral: [totals.pushed, totals.popped, totals.acked],
-            durable: sources.status.totals().messages.by_verb(),
+            requests: metrics.sum(CoreCounters::received_requests),
+            errors: metrics.sum(CoreCounters::errors),
+            ephemeral: [
+                metrics.sum(|core| core.pushed.get()),
+                metrics.sum(|core| core.popped.get()),
+                metrics.sum(|core| core.acked.get()),
+            ],
+            durable: sources.status.traffic().by_verb(),
             core_time: sources.metrics.cores().iter().map(|core| core.cpu_time()).collect(),
         }
     }
@@ -107,7 +111,7 @@ impl OpenBucket {
             durable: rates(start.durable, end.durable),
             latency_ms: (!latencies.is_empty()).then_some(Percentiles { p50, p90, p99, max }),
             core_load: start.core_time.iter().zip(&end.core_time).map(load).collect(),
-            connections: sources.metrics.totals().connections,
+            connections: sources.metrics.sum(CoreCounters::open_connections),
             resident_bytes: ProcessStats::read().resident_bytes,
             ephemeral_bytes: sources.registry.broker().used(),
             spooled: sources.status.spooled().0,

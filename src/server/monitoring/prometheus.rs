@@ -15,7 +15,7 @@ use queen_durable::clock::ClockStatus;
 use queen_ephemeral::registry::Removal;
 use queen_metrics::{
     CoreCounters, Distribution, Exposition, Family, MetricsRegistry, ProcessStats, QueueTraffic,
-    Totals, Value, dropped_log_lines,
+    Value, dropped_log_lines,
 };
 use queen_types::limits::QUEUE_SERIES_MAX;
 use queen_types::{BufferBudgets, PauseTarget, RequestTag, TenantId};
@@ -45,12 +45,11 @@ pub(crate) fn detailed(broker: &BrokerState, _: &Request<'_>) -> Result<LocalRes
 fn render(broker: &BrokerState, naming: QueueLabels) -> LocalResponse {
     broker.monitor.demand.record_scrape();
     let mut out = Exposition::default();
-    let totals = broker.metrics.totals();
-    requests(&mut out, broker, &totals);
+    requests(&mut out, broker);
     sessions(&mut out, &broker.metrics);
-    long_polls(&mut out, broker, &totals, naming);
-    ephemeral(&mut out, broker, &totals);
-    expiry(&mut out, &totals, &broker.status);
+    long_polls(&mut out, broker, naming);
+    ephemeral(&mut out, broker);
+    expiry(&mut out, &broker.metrics, &broker.status);
     durable(&mut out, &broker.status);
     out.gauge("queen_departed_spooled", "Messages in the spools of former members")
         .value(broker.cluster.departed().iter().map(|former| former.buffered).sum::<u64>());
@@ -82,15 +81,16 @@ fn render(broker: &BrokerState, naming: QueueLabels) -> LocalResponse {
     for budget in super::budgets::usage(broker) {
         family.series(&[("budget", &budget.name)], Value::Ratio(budget.fill));
     }
-    process(&mut out, &broker.metrics, &totals);
+    process(&mut out, &broker.metrics);
     LocalResponse { content_type: OPENMETRICS, body: out.into_text().into() }
 }
 
-fn requests(out: &mut Exposition, broker: &BrokerState, totals: &Totals) {
+fn requests(out: &mut Exposition, broker: &BrokerState) {
     let metrics = &broker.metrics;
-    out.counter("queen_requests", "HTTP requests and session operations").value(totals.requests);
+    out.counter("queen_requests", "HTTP requests and session operations")
+        .value(metrics.sum(CoreCounters::received_requests));
     out.counter("queen_requests_rejected", "Error responses and session errors")
-        .value(totals.rejected);
+        .value(metrics.sum(CoreCounters::errors));
     let routes = (broker.route_labels)().into_iter();
     let routes = routes.chain([(RequestTag::UNMATCHED.route, "other", "other")]);
     let per_core =
@@ -150,9 +150,9 @@ fn add_codes(family: &mut Family, label: &'static str, counts: impl Iterator<Ite
     }
 }
 
-fn long_polls(out: &mut Exposition, broker: &BrokerState, totals: &Totals, naming: QueueLabels) {
+fn long_polls(out: &mut Exposition, broker: &BrokerState, naming: QueueLabels) {
     let family = out.gauge("queen_parked_long_polls", "Long polls waiting for a message");
-    let mut others = totals.parked;
+    let mut others = broker.metrics.sum(|core| core.parked.get());
     if naming == QueueLabels::Queue {
         let declared = broker.registry.declared(TenantId::DEFAULT, QUEUE_SERIES_MAX);
         for queue in declared.iter().filter(|queue| &**queue.name() != OTHER_QUEUES) {
@@ -163,25 +163,25 @@ fn long_polls(out: &mut Exposition, broker: &BrokerState, totals: &Totals, namin
         }
     }
     family.series(&[("queue", &"eph:*")], others);
-    family.series(&[("queue", &OTHER_QUEUES)], broker.status.waiting());
+    family.series(&[("queue", &OTHER_QUEUES)], broker.status.sum(|engine| engine.waiting.get()));
 }
 
-fn ephemeral(out: &mut Exposition, broker: &BrokerState, totals: &Totals) {
-    let registry = &broker.registry;
+fn ephemeral(out: &mut Exposition, broker: &BrokerState) {
+    let BrokerState { registry, metrics, .. } = broker;
     out.counter("queen_ephemeral_messages", "Messages by operation")
-        .series(&[("verb", &"pushed")], totals.pushed)
-        .series(&[("verb", &"popped")], totals.popped)
-        .series(&[("verb", &"acked")], totals.acked);
+        .series(&[("verb", &"pushed")], metrics.sum(|core| core.pushed.get()))
+        .series(&[("verb", &"popped")], metrics.sum(|core| core.popped.get()))
+        .series(&[("verb", &"acked")], metrics.sum(|core| core.acked.get()));
     out.counter("queen_ephemeral_dropped", "Messages dropped unconsumed")
-        .series(&[("cause", &"bounds")], totals.dropped_bounds)
-        .series(&[("cause", &"ttl")], totals.dropped_ttl)
-        .series(&[("cause", &"retry")], totals.dropped_retry)
-        .series(&[("cause", &"abandoned")], totals.dropped_abandoned);
+        .series(&[("cause", &"bounds")], metrics.sum(|core| core.dropped_bounds.get()))
+        .series(&[("cause", &"ttl")], metrics.sum(|core| core.dropped_ttl.get()))
+        .series(&[("cause", &"retry")], metrics.sum(|core| core.dropped_retry.get()))
+        .series(&[("cause", &"abandoned")], metrics.sum(|core| core.dropped_abandoned.get()));
     out.counter("queen_ephemeral_abandoned", "Abandoned cursors and queues removed to make room")
         .series(&[("kind", &"cursor")], registry.abandoned().total(Removal::Cursors))
         .series(&[("kind", &"queue")], registry.abandoned().total(Removal::Queues));
     out.counter("queen_ephemeral_forwarded", "Requests forwarded to the owning broker")
-        .value(totals.forwarded);
+        .value(metrics.sum(|core| core.forwarded.get()));
     out.counter("queen_ephemeral_wipes", "Partitions emptied because they moved to another broker")
         .value(broker.registry.wiped_partitions());
     out.gauge("queen_ephemeral_bytes", "Payload bytes in memory").value(registry.broker().used());
@@ -193,11 +193,11 @@ fn ephemeral(out: &mut Exposition, broker: &BrokerState, totals: &Totals) {
         .value(registry.queue_count() as u64);
 }
 
-fn expiry(out: &mut Exposition, totals: &Totals, status: &Status) {
-    let durable = status.totals().messages;
+fn expiry(out: &mut Exposition, metrics: &MetricsRegistry, status: &Status) {
+    let durable = status.traffic();
     let family = out.counter("queen_expired", "Messages that reached their TTL");
     for (class, action, count) in [
-        ("ephemeral", "dropped", totals.dropped_ttl),
+        ("ephemeral", "dropped", metrics.sum(|core| core.dropped_ttl.get())),
         ("durable", "dlq", durable.expired.dlq as u64),
         ("durable", "forwarded", durable.expired.forwarded as u64),
         ("durable", "dropped", durable.expired.dropped as u64),
@@ -205,27 +205,29 @@ fn expiry(out: &mut Exposition, totals: &Totals, status: &Status) {
         family.series(&[("class", &class), ("action", &action)], count);
     }
     out.counter("queen_queues_expired", "Unused queues deleted")
-        .series(&[("class", &"ephemeral")], totals.queues_expired)
+        .series(&[("class", &"ephemeral")], metrics.sum(|core| core.queues_expired.get()))
         .series(&[("class", &"durable")], durable.queues_expired);
     out.counter("queen_ephemeral_groups_expired", "Unused groups deleted")
-        .value(totals.groups_expired);
+        .value(metrics.sum(|core| core.groups_expired.get()));
 }
 
 fn durable(out: &mut Exposition, status: &Status) {
-    let totals = status.totals();
+    let traffic = status.traffic();
+    let catalog = &status.catalog;
     let state = status.get();
     out.gauge("queen_database_up", "1 while connected to PostgreSQL")
         .value(u64::from(state.database == Database::Connected));
     out.gauge("queen_degraded", "1 while the database is unusable")
         .value(u64::from(state.is_degraded()));
-    out.counter("queen_durable_pushed", "Messages stored").value(totals.messages.pushed);
-    out.counter("queen_durable_popped", "Messages delivered").value(totals.messages.popped);
+    out.counter("queen_durable_pushed", "Messages stored").value(traffic.pushed);
+    out.counter("queen_durable_popped", "Messages delivered").value(traffic.popped);
     out.counter("queen_durable_settled", "Messages that a cursor has passed")
-        .value(totals.messages.settled);
+        .value(traffic.settled);
     out.gauge("queen_durable_spooled", "Messages in the disk spool").value(status.spooled().0);
-    out.counter("queen_engine_sessions", "Database sessions opened").value(totals.sessions);
-    out.counter("queen_catalog_transactions", "Catalog commits").value(totals.transactions);
-    out.counter("queen_catalog_changes", "Changes in catalog commits").value(totals.changes);
+    out.counter("queen_engine_sessions", "Database sessions opened")
+        .value(status.sum(|engine| engine.connection.connects()) + catalog.connection.connects());
+    out.counter("queen_catalog_transactions", "Catalog commits").value(catalog.transactions());
+    out.counter("queen_catalog_changes", "Changes in catalog commits").value(catalog.changes());
 }
 
 fn engines(out: &mut Exposition, status: &Status) {
@@ -461,11 +463,12 @@ fn buffers(out: &mut Exposition, budgets: &BufferBudgets) {
     }
 }
 
-fn process(out: &mut Exposition, metrics: &MetricsRegistry, totals: &Totals) {
+fn process(out: &mut Exposition, metrics: &MetricsRegistry) {
     let process = ProcessStats::read();
-    out.counter("queen_connections_accepted", "Connections accepted").value(totals.accepted);
+    out.counter("queen_connections_accepted", "Connections accepted")
+        .value(metrics.sum(|core| core.accepted.get()));
     out.gauge("queen_connections", "Open connections, including sessions")
-        .value(totals.connections);
+        .value(metrics.sum(CoreCounters::open_connections));
     out.gauge("queen_uptime_seconds", "Time since startup").value(metrics.uptime().as_secs());
     out.gauge("process_resident_memory_bytes", "Resident memory").value(process.resident_bytes);
     out.counter("process_cpu_seconds", "User and system CPU time")

@@ -9,7 +9,7 @@ use queen_api::openapi::{Doc, Tag};
 use queen_api::write_json::thousandths;
 use queen_api::{ApiError, JsonResponse, Request};
 use queen_durable::query::{PoolUsage, QueryHandle};
-use queen_metrics::ProcessStats;
+use queen_metrics::{CoreCounters, ProcessStats};
 
 /// Counters are totals since startup, over both storage classes.
 #[derive(Serialize, JsonSchema)]
@@ -73,23 +73,23 @@ pub(crate) fn metrics(
 }
 
 fn summary(broker: &BrokerState) -> JsonResponse {
-    let totals = broker.metrics.totals();
+    let metrics = &broker.metrics;
     let process = ProcessStats::read();
-    let database = broker.status.totals().messages;
+    let database = broker.status.traffic();
     JsonResponse::ok(&Metrics {
         uptime_s: broker.metrics.uptime().as_secs(),
         requests: RequestMetrics {
-            total: totals.requests,
+            total: metrics.sum(CoreCounters::received_requests),
             rate: thousandths((broker.metrics.request_rate() * 1_000.0) as u64),
         },
         messages: MessageMetrics {
-            pushed: totals.pushed + database.pushed,
-            popped: totals.popped + database.popped,
-            acked: totals.acked + database.settled,
-            dropped: totals.dropped_bounds
-                + totals.dropped_ttl
-                + totals.dropped_retry
-                + totals.dropped_abandoned,
+            pushed: metrics.sum(|core| core.pushed.get()) + database.pushed,
+            popped: metrics.sum(|core| core.popped.get()) + database.popped,
+            acked: metrics.sum(|core| core.acked.get()) + database.settled,
+            dropped: metrics.sum(|core| core.dropped_bounds.get())
+                + metrics.sum(|core| core.dropped_ttl.get())
+                + metrics.sum(|core| core.dropped_retry.get())
+                + metrics.sum(|core| core.dropped_abandoned.get()),
             held_bytes: broker.registry.broker().used(),
         },
         memory: MemoryMetrics { rss: process.resident_bytes },

@@ -39,7 +39,11 @@ const USER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Failure to bind or listen.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    #[error("{address} is in use{}", holder_suffix(.holder))]
+    #[error(
+        "cannot listen on {address}: it is in use{}; stop the other process or set PORT or \
+         QUEEN_BIND_ADDR",
+        .holder.as_ref().map(|holder| format!(" by {holder}")).unwrap_or_default()
+    )]
     InUse {
         address: SocketAddr,
         /// The listening process, if visible in /proc.
@@ -48,10 +52,6 @@ pub enum ListenError {
     /// For example, missing privileges or a non-local address.
     #[error("cannot listen on {address}: {source}")]
     Other { address: SocketAddr, source: io::Error },
-}
-
-fn holder_suffix(holder: &Option<PortHolder>) -> String {
-    holder.as_ref().map_or_else(String::new, |holder| format!(" by {holder}"))
 }
 
 /// Checks that `address` is free, without reserving it.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 
+use super::fatal::Fatal;
 use super::worker_sink::WorkerSink;
 use crate::Status;
 use crate::core::frame::{Frame, ShardRequest, WorkerReply};
@@ -26,7 +27,6 @@ use queen_ephemeral::registry::{OptionRules, QueueRegistry, QueueReservation, Sh
 use queen_ephemeral::routing;
 use queen_ephemeral::shard::reloads;
 use queen_ephemeral::types::{Command, Configure, Declaration, Grant, QueueRef, ShardMessage};
-use queen_postgres::EmbeddedError;
 use queen_types::limits::START_WAIT_MS;
 use queen_types::{
     DEFAULT_PARTITION, PauseTarget, Policies, QueueName, RequestError, RequestId, ShutdownToken,
@@ -61,17 +61,6 @@ pub(crate) struct EngineThread {
     status: Arc<Status>,
     /// Dropping this ends the catalog, which closes the engine's wake channel and so ends it too.
     exit: Sender<()>,
-}
-
-/// The result of waiting for the database at startup.
-#[derive(Debug)]
-pub(crate) enum StartupState {
-    Loaded,
-    /// The broker can start; the catalog is loaded once PostgreSQL becomes available.
-    Unavailable,
-    Cancelled,
-    DataDirUnusable(EmbeddedError),
-    Incompatible(String),
 }
 
 impl EngineThread {
@@ -115,34 +104,36 @@ impl EngineThread {
     }
 
     /// Waits up to [`START_WAIT_MS`] for the catalog to load, not counting the time that an
-    /// embedded server takes to start.
+    /// embedded server takes to start. Without PostgreSQL the broker still starts, and loads the
+    /// catalog later. Returns `false` if `keep_waiting` does.
     pub(crate) fn wait(
         &self,
         is_embedded: bool,
         mut keep_waiting: impl FnMut() -> bool,
-    ) -> StartupState {
+    ) -> Result<bool, Fatal> {
         let timeout = Duration::from_millis(START_WAIT_MS);
         let mut deadline = (!is_embedded).then(|| Instant::now() + timeout);
-        while keep_waiting() {
+        while deadline.is_none_or(|deadline| Instant::now() < deadline) {
+            if !keep_waiting() {
+                return Ok(false);
+            }
             match self.startup_events.recv_timeout(STARTUP_POLL_INTERVAL) {
-                Ok(StartupEvent::EmbeddedFailed) => return StartupState::Unavailable,
+                Ok(StartupEvent::EmbeddedFailed) => break,
                 Ok(StartupEvent::DataDirUnusable(err)) => {
-                    return StartupState::DataDirUnusable(err);
+                    return Err(Fatal::EmbeddedPostgres { message: err.to_string() });
                 }
-                Ok(StartupEvent::Incompatible(reason)) => {
-                    return StartupState::Incompatible(reason);
+                Ok(StartupEvent::Incompatible(message)) => {
+                    return Err(Fatal::IncompatibleDatabase { message });
                 }
                 Ok(StartupEvent::EmbeddedReady) => {
                     deadline.get_or_insert_with(|| Instant::now() + timeout);
                 }
-                Err(_) if self.status.catalog.is_loaded() => return StartupState::Loaded,
+                Err(_) if self.status.catalog.is_loaded() => return Ok(true),
                 Err(_) => {}
             }
-            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                return StartupState::Unavailable;
-            }
         }
-        StartupState::Cancelled
+        tracing::warn!("the database is unavailable; starting in degraded mode");
+        Ok(true)
     }
 
     /// Joins the threads. Shutdown must have begun, and the shard cores must send no more requests.

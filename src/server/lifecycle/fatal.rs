@@ -1,7 +1,8 @@
 //! Fatal errors with their exit codes, and the panic hook.
 
-use std::net::SocketAddr;
 use std::{backtrace, fmt, panic, process, thread};
+
+use queen_net::listener::ListenError;
 
 /// An error that terminates the process. Exit codes are distinct and follow `sysexits.h` where
 /// possible.
@@ -12,18 +13,8 @@ pub enum Fatal {
         .errors.join("\n  - ")
     )]
     Configuration { errors: Vec<String> },
-    #[error(
-        "cannot listen on {address}: it is in use{}; stop the other process or set PORT or \
-         QUEEN_BIND_ADDR",
-        .holder.as_ref().map(|holder| format!(" by {holder}")).unwrap_or_default()
-    )]
-    AddressInUse {
-        address: SocketAddr,
-        /// The listening process, if visible in /proc.
-        holder: Option<String>,
-    },
-    #[error("cannot listen on {address}: {err}")]
-    BindFailed { address: SocketAddr, err: std::io::Error },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     #[error("the I/O driver {driver} is unavailable: {err}; set QUEEN_IO=auto")]
     DriverUnavailable {
         /// `uring`, `epoll` or `glommio`.
@@ -48,8 +39,8 @@ impl Fatal {
     pub(crate) const fn exit_code(&self) -> i32 {
         match self {
             Fatal::Configuration { .. } => 78,
-            Fatal::AddressInUse { .. } => 69,
-            Fatal::BindFailed { .. } => 68,
+            Fatal::Listen(ListenError::InUse { .. }) => 69,
+            Fatal::Listen(ListenError::Other { .. }) => 68,
             Fatal::DriverUnavailable { .. } => 72,
             Fatal::System { .. } => 71,
             Fatal::EmbeddedPostgres { .. } => 73,
@@ -86,17 +77,20 @@ pub fn abort_on_panic() {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use queen_net::PortHolder;
     use std::io;
+    use std::net::SocketAddr;
 
     fn all_errors() -> Vec<Fatal> {
         let address = SocketAddr::from(([127, 0, 0, 1], 6632));
         let err = || io::Error::from(io::ErrorKind::PermissionDenied);
+        let holder = Some(PortHolder { pid: 7, command: "queen".into() });
         vec![
             Fatal::Configuration {
                 errors: vec!["PORT: not a number".into(), "QUEEN_IO: unknown".into()],
             },
-            Fatal::AddressInUse { address, holder: Some("queen (process 7)".into()) },
-            Fatal::BindFailed { address, err: err() },
+            ListenError::InUse { address, holder }.into(),
+            ListenError::Other { address, source: err() }.into(),
             Fatal::DriverUnavailable { driver: "uring", err: err() },
             Fatal::System { operation: "starting a shard thread", err: err() },
             Fatal::EmbeddedPostgres { message: "the data directory is locked".into() },
@@ -123,7 +117,7 @@ mod tests {
             message[0].contains("PORT: not a number") && message[0].contains("QUEEN_IO: unknown")
         );
         assert!(
-            message[1].contains("127.0.0.1:6632") && message[1].contains("by queen (process 7)")
+            message[1].contains("127.0.0.1:6632") && message[1].contains("by process 7 (queen)")
         );
     }
 }

@@ -36,32 +36,14 @@ impl StopSignals {
         self.signals.pending().next().is_some()
     }
 
-    /// Blocks until a signal arrives. Returns `None` if cancelled through a [`WaitCanceller`].
+    /// Blocks until a signal arrives. Returns `None` if a [handle](Self::handle) is closed.
     pub(crate) fn wait(&mut self) -> Option<StopSignal> {
-        loop {
-            // Spurious wakeups are possible.
-            match self.signals.wait().next() {
-                Some(SIGTERM) => return Some(StopSignal::Terminate),
-                Some(SIGINT) => return Some(StopSignal::Interrupt),
-                Some(other) => unreachable!("signal {other} was not registered"),
-                None if self.signals.handle().is_closed() => return None,
-                None => {}
-            }
-        }
+        let signal = self.signals.forever().next()?;
+        Some(if signal == SIGINT { StopSignal::Interrupt } else { StopSignal::Terminate })
     }
 
-    pub(crate) fn canceller(&self) -> WaitCanceller {
-        WaitCanceller(self.signals.handle())
-    }
-}
-
-/// Cancels [`StopSignals::wait`] from another thread.
-#[derive(Clone, Debug)]
-pub(crate) struct WaitCanceller(iterator::Handle);
-
-impl WaitCanceller {
-    pub(crate) fn cancel(&self) {
-        self.0.close();
+    pub(crate) fn handle(&self) -> iterator::Handle {
+        self.signals.handle()
     }
 }
 
@@ -70,7 +52,6 @@ impl WaitCanceller {
 pub(crate) struct DrainGuard {
     /// Dropping the sender stops the watchdog thread.
     _done: mpsc::Sender<()>,
-    watchdog: Option<thread::JoinHandle<()>>,
     handle: iterator::Handle,
 }
 
@@ -84,8 +65,8 @@ impl DrainGuard {
         limit: Duration,
     ) -> io::Result<DrainGuard> {
         let (done, finished) = mpsc::channel::<()>();
-        let handle = signals.signals.handle();
-        let watchdog = thread::Builder::new().name("drain-watchdog".into()).spawn(move || {
+        let handle = signals.handle();
+        thread::Builder::new().name("drain-watchdog".into()).spawn(move || {
             while finished.recv_timeout(shutdown.remaining(limit)) == Err(RecvTimeoutError::Timeout)
             {
                 if shutdown.remaining(limit).is_zero() {
@@ -99,17 +80,7 @@ impl DrainGuard {
                 Fatal::SecondSignal.exit();
             }
         })?;
-        Ok(DrainGuard { _done: done, watchdog: Some(watchdog), handle })
-    }
-
-    /// Disarms the watchdog and joins its thread.
-    pub(crate) fn finish(mut self) {
-        self.handle.close();
-        let watchdog = self.watchdog.take();
-        drop(self);
-        if let Some(watchdog) = watchdog {
-            watchdog.join().expect("the watchdog thread panicked");
-        }
+        Ok(DrainGuard { _done: done, handle })
     }
 }
 
@@ -125,18 +96,16 @@ mod tests {
 
     // A single test, because signals are process-wide and parallel tests would interfere.
     #[test]
-    fn receives_signals_and_disarms_watchdog() {
+    fn receives_signals_until_closed() {
         let mut signals = StopSignals::register().unwrap();
         signal_hook::low_level::raise(SIGINT).unwrap();
         assert_eq!(signals.wait(), Some(StopSignal::Interrupt));
         signal_hook::low_level::raise(SIGTERM).unwrap();
         assert_eq!(signals.wait(), Some(StopSignal::Terminate));
         assert!(!signals.take_pending());
-        let canceller = signals.canceller();
+        let handle = signals.handle();
         let waiter = thread::spawn(move || signals.wait());
-        canceller.cancel();
+        handle.close();
         assert_eq!(waiter.join().unwrap(), None);
-        let signals = StopSignals::register().unwrap();
-        DrainGuard::start(signals, Arc::default(), Duration::from_secs(60)).unwrap().finish();
     }
 }

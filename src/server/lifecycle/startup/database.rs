@@ -13,9 +13,8 @@ use queen_durable::retention::config::RetentionConfig;
 use queen_durable::spool::spooler::SpoolConfig;
 
 use crate::EngineHandle;
-use crate::lifecycle::engine_thread::{EngineParts, EngineThread, StartupState};
+use crate::lifecycle::engine_thread::{EngineParts, EngineThread};
 use crate::lifecycle::fatal::Fatal;
-use crate::lifecycle::shutdown::StopSignals;
 use crate::lifecycle::worker_sink::WorkerSink;
 use crate::request::forwarding::replay_at_leader;
 use queen_affinity::spawn_pinned;
@@ -32,7 +31,7 @@ use super::{Shared, os_error};
 
 /// The engines, the catalog and the query pool.
 pub(super) struct DatabaseThreads {
-    engine: EngineThread,
+    pub(super) engine: EngineThread,
     query_pool: QueryPool,
     shutdown: Arc<ShutdownToken>,
 }
@@ -146,28 +145,6 @@ fn start_query_pool(config: &Config, shared: &mut Shared) -> Result<QueryPool, F
         QueryPool::start(&query, sink, spawn).map_err(os_error("starting the database workers"))?;
     shared.queries = Some(pool.handle());
     Ok(pool)
-}
-
-/// Waits for the initial catalog load, so that declared queues exist before the listener opens.
-/// Returns `false` if a stop signal arrives first.
-pub(super) fn wait(
-    threads: &DatabaseThreads,
-    config: &Config,
-    signals: &mut StopSignals,
-) -> Result<bool, Fatal> {
-    let is_embedded = config.durable.choice == DatabaseChoice::Embedded;
-    match threads.engine.wait(is_embedded, || !signals.take_pending()) {
-        StartupState::Loaded => Ok(true),
-        StartupState::Unavailable => {
-            tracing::warn!("the database is unavailable; starting in degraded mode");
-            Ok(true)
-        }
-        StartupState::Cancelled => Ok(false),
-        StartupState::DataDirUnusable(err) => {
-            Err(Fatal::EmbeddedPostgres { message: err.to_string() })
-        }
-        StartupState::Incompatible(message) => Err(Fatal::IncompatibleDatabase { message }),
-    }
 }
 
 pub(super) fn server_rules(config: &Config) -> ServerRules {

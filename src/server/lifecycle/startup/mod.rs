@@ -21,7 +21,7 @@ use std::time::Duration;
 use super::core_thread::{self, CoreError, CoreParts};
 use super::drain::Drain;
 use super::fatal::Fatal;
-use super::shutdown::{DrainGuard, StopSignals, WaitCanceller};
+use super::shutdown::{DrainGuard, StopSignals};
 use crate::core::frame::Frame;
 use crate::monitoring::{Monitor, Sources};
 use crate::notifiers::CoreNotifiers;
@@ -39,7 +39,7 @@ use queen_ephemeral::shard::{Shard, ShardSettings};
 use queen_ephemeral::types::Incarnation;
 use queen_messaging::SharedMessaging;
 use queen_metrics::{self as metrics, MetricsRegistry};
-use queen_net::listener::{self, ListenError};
+use queen_net::listener;
 use queen_net::{Balancer, Settings};
 use queen_postgres::ActiveEndpoint;
 use queen_runtime::{Notifier, RuntimeError};
@@ -70,13 +70,14 @@ pub fn serve(config: &Config) -> Result<(), Fatal> {
     let mut signals = StopSignals::register().map_err(os_error("installing signal handlers"))?;
     let address = SocketAddr::new(config.server.bind_addr, config.server.port);
     // Detect a broker on the same address early, before touching its data directory.
-    listener::probe(address).map_err(listen_error)?;
+    listener::probe(address)?;
     let mut shared = Shared::new(config).map_err(os_error("creating shard notifiers"))?;
     shared.tls = tls::start(config.server.tls.clone())?;
     shared.tokens = config.jwt.as_ref().map(token_verifier).transpose()?;
     let threads = database::start(config, &mut shared)?;
+    // Declared queues must exist before the listener opens.
     let ready = match &threads {
-        Some(threads) => database::wait(threads, config, &mut signals),
+        Some(threads) => threads.engine.wait(is_embedded, || !signals.take_pending()),
         None => Ok(true),
     };
     let result = match ready {
@@ -88,7 +89,7 @@ pub fn serve(config: &Config) -> Result<(), Fatal> {
     if let Some(threads) = threads {
         threads.finish();
     }
-    result?.finish();
+    drop(result?);
     tracing::info!("stopped");
     metrics::finish_logging("");
     Ok(())
@@ -106,8 +107,7 @@ fn serve_clients(
     has_database: bool,
 ) -> Result<DrainGuard, Fatal> {
     let address = SocketAddr::new(config.server.bind_addr, config.server.port);
-    let sockets = listener::bind(address, limits::LISTEN_BACKLOG, config.server.shards)
-        .map_err(listen_error)?;
+    let sockets = listener::bind(address, limits::LISTEN_BACKLOG, config.server.shards)?;
     let address = sockets[0].local_addr().map_err(os_error("reading the listener address"))?;
     // Connections wait in the backlog until the role is known. Returning leaves the cluster.
     let heartbeat = has_database.then(|| cluster::join(config, &shared, address)).transpose()?;
@@ -133,7 +133,7 @@ fn serve_clients(
         announce::ready(config, address).map_err(os_error("writing QUEEN_READY_FILE"))?;
     }
     // A failing shard cancels the wait for a signal.
-    let supervisor = supervise_shards(exits, signals.canceller())?;
+    let supervisor = supervise_shards(exits, signals.handle())?;
     let Some(signal) = signals.wait() else {
         let err = supervisor.join().expect("the supervisor panicked");
         return Err(shard_error(err.expect("only an error cancels the wait")));
@@ -167,11 +167,11 @@ fn start_watchdog(
 /// all shards have exited cleanly.
 fn supervise_shards(
     exits: Receiver<Result<(), CoreError>>,
-    canceller: WaitCanceller,
+    signals: signal_hook::iterator::Handle,
 ) -> Result<thread::JoinHandle<Option<CoreError>>, Fatal> {
     let supervise = move || {
         let err = exits.into_iter().find_map(Result::err)?;
-        canceller.cancel();
+        signals.close();
         Some(err)
     };
     let builder = thread::Builder::new().name("supervisor".into());
@@ -188,15 +188,6 @@ fn shard_error(err: CoreError) -> Fatal {
         CoreError::Runtime(RuntimeError::Start(err)) => system("starting a shard runtime", err),
         CoreError::Offload(err) => system("starting an offload thread", err),
         CoreError::Descriptor(err) => system("registering a descriptor with the runtime", err),
-    }
-}
-
-fn listen_error(err: ListenError) -> Fatal {
-    match err {
-        ListenError::InUse { address, holder } => {
-            Fatal::AddressInUse { address, holder: holder.map(|holder| holder.to_string()) }
-        }
-        ListenError::Other { address, source } => Fatal::BindFailed { address, err: source },
     }
 }
 

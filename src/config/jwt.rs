@@ -3,30 +3,10 @@
 
 use std::time::Duration;
 
-use super::parse::Loader;
+use super::parse::{Loader, group_names};
 use super::secret::Secret;
 use super::settings::JwtArgs;
 use queen_auth::{Algorithm, AlgorithmFamily, DecodingKey, TokenSettings, parse_key};
-
-/// Settings that apply only when `JWT_ENABLED` is on.
-const JWT_SETTINGS: [&str; 16] = [
-    "JWT_ALGORITHM",
-    "JWT_SECRET",
-    "JWT_PUBLIC_KEY",
-    "JWT_ISSUER",
-    "JWT_AUDIENCE",
-    "JWT_CLOCK_SKEW",
-    "JWT_SKIP_PATHS",
-    "JWT_ROLES_CLAIM",
-    "JWT_ROLES_ARRAY_CLAIM",
-    "JWT_JWKS_URL",
-    "JWT_JWKS_REFRESH_S",
-    "JWT_TENANT_CLAIM",
-    "JWT_TRUST_TENANT_HEADER",
-    "QUEEN_USER_MAX_SESSIONS",
-    "QUEEN_USER_MAX_MESSAGE_BYTES",
-    "QUEEN_USER_RATE",
-];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtConfig {
@@ -59,7 +39,9 @@ impl Loader {
     /// Returns `None` if authentication is disabled or the key is missing.
     pub(super) fn jwt(&mut self, args: &JwtArgs, tenancy: bool) -> Option<JwtConfig> {
         if !args.jwt_enabled {
-            self.warn_ignored("JWT_ENABLED is off", &JWT_SETTINGS);
+            let names = group_names::<JwtArgs>();
+            let unused = names.iter().map(String::as_str).filter(|&name| name != "JWT_ENABLED");
+            self.warn_ignored("JWT_ENABLED is off", &Vec::from_iter(unused));
             return None;
         }
         if !tenancy {

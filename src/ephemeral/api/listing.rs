@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::bad_request;
-use super::options::{DeclaredOptionsView, OptionsView};
+use super::options::OptionsView;
 use super::pop::clamped_param;
-use crate::types::{DropCounts, ListQueues, QueuePage, QueueRow, Tier};
+use crate::types::{DropCounts, ListQueues, QueueOptions, QueuePage, QueueRow, Tier};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::write_json::{put, put_member, put_text};
 use queen_api::{JSON, Request};
@@ -142,7 +142,7 @@ pub(super) struct QueueView<'a> {
     options: OptionsView,
     /// The options as configured, without defaults and policies. Absent for an implicit queue.
     #[serde(skip_serializing_if = "Option::is_none")]
-    declared_options: Option<DeclaredOptionsView>,
+    declared_options: Option<QueueOptions>,
 }
 
 impl<'a> From<&'a QueueRow> for QueueView<'a> {
@@ -156,7 +156,7 @@ impl<'a> From<&'a QueueRow> for QueueView<'a> {
             groups: row.groups,
             drops: row.drops,
             options: OptionsView::rounded(&row.options),
-            declared_options: row.declared.as_ref().map(Into::into),
+            declared_options: row.declared,
         }
     }
 }

@@ -1,10 +1,10 @@
-//! The JSON forms of a queue's options, as returned by `configure` and the listing.
+//! The JSON form of a queue's effective options, as returned by `configure` and the listing.
 
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Number;
 
-use crate::types::{EffectiveOptions, Policy, QueueOptions, WindowBuffer};
+use crate::types::{EffectiveOptions, Policy, WindowBuffer};
 use queen_api::write_json::thousandths;
 
 #[derive(Serialize, JsonSchema)]
@@ -21,38 +21,6 @@ pub(super) struct OptionsView {
     lease_seconds: Number,
     retry_limit: u32,
     window_buffer: WindowBuffer,
-}
-
-/// Valid as the `options` of a `configure` request. Null selects the default.
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(rename = "DeclaredEphemeralOptions")]
-pub(super) struct DeclaredOptionsView {
-    max_bytes: Option<u64>,
-    max_length: Option<u64>,
-    policy: Policy,
-    ttl_ms: Option<u64>,
-    queue_expires_ms: Option<u64>,
-    group_expires_ms: Option<u64>,
-    lease_seconds: Option<u64>,
-    retry_limit: Option<u64>,
-    window_buffer: WindowBuffer,
-}
-
-impl From<&QueueOptions> for DeclaredOptionsView {
-    fn from(options: &QueueOptions) -> DeclaredOptionsView {
-        DeclaredOptionsView {
-            max_bytes: options.max_bytes,
-            max_length: options.max_length,
-            policy: options.policy,
-            ttl_ms: options.ttl_ms,
-            queue_expires_ms: options.queue_expires_ms,
-            group_expires_ms: options.group_expires_ms,
-            lease_seconds: options.lease_ms.map(|ms| ms / 1_000),
-            retry_limit: options.retry_limit,
-            window_buffer: options.window_buffer,
-        }
-    }
 }
 
 impl OptionsView {

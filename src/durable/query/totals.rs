@@ -23,7 +23,9 @@ impl Lag {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct QueueTotals {
     pub(crate) partitions: i64,
+    /// Partitions with pending messages.
     pub(crate) partitions_pending: i64,
+    /// Partitions with pending messages and no live lease.
     pub(crate) partitions_ready: i64,
     pub(crate) partitions_live: i64,
     pub(crate) stored: i64,
@@ -31,10 +33,13 @@ pub(crate) struct QueueTotals {
     pub(crate) live: i64,
     pub(crate) processing: i64,
     pub(crate) failed: i64,
+    /// Extrapolated from each partition's newest segment; likewise `bytes`.
     pub(crate) segments: i64,
     pub(crate) bytes: i64,
     pub(crate) leases: i64,
+    /// Age of the oldest pending message. Zero unless `QueueSelector::with_time_lag` is set.
     pub(crate) time_lag_us: Lag,
+    /// Number of pending messages per partition.
     pub(crate) pending: Lag,
 }
 

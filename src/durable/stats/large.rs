@@ -161,16 +161,16 @@ impl Pass {
         let ids = &self.ids[self.examined..self.ids.len().min(self.examined + size)];
         let name = Some(&*self.queue.name);
         let selector = QueueSelector { name, with_time_lag: true, ..QueueSelector::default() };
-        let queues = selector.load_partitions(context, ids)?;
+        let queues = selector.rows(context, Some(ids))?;
         let Some(queue) =
             queues.first().filter(|row| row.try_get("id").ok() == Some(self.queue.id))
         else {
             return Ok(Step::Obsolete);
         };
         let selector = GroupSelector { queue: name, limit: i64::MAX, ..GroupSelector::default() };
-        for row in selector.load_partitions(context, ids)? {
+        for row in selector.rows(context, Some(ids))?.iter() {
             let name: &str = row.try_get("name")?;
-            let page = GroupTotals::from_row(&row)?;
+            let page = GroupTotals::from_row(row)?;
             match self.sample.groups.get_mut(name) {
                 Some(totals) if totals.group_id == page.group_id => totals.add(&page),
                 None if is_first => drop(self.sample.groups.insert(name.to_owned(), page)),

@@ -2,6 +2,7 @@
 //!
 //! Except for `Failing`, the state depends only on stored rows, so it is right as soon as a broker has started.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use schemars::JsonSchema;
@@ -47,42 +48,32 @@ pub(crate) struct GroupSelector<'a> {
 impl GroupSelector<'_> {
     /// Returns one entry per group and queue, sorted by queue and then by group.
     pub(crate) fn load(&self, context: &mut QueryContext<'_>) -> QueryResult<Vec<GroupStats>> {
-        let rows =
-            self.run(context, None, |context, sql, params| context.query_cached(sql, params))?;
+        let rows = self.rows(context, None)?;
         rows.iter().map(|row| GroupStats::from_row(row, context)).collect()
     }
 
-    /// Examines only the partitions with these sorted ids, which belong to the selected queue.
-    pub(super) fn load_partitions(
-        &self,
-        context: &mut QueryContext<'_>,
-        ids: &[i64],
-    ) -> QueryResult<Vec<Row>> {
-        self.run(context, Some(ids), |context, sql, params| context.query_statistics(sql, params))
-    }
-
-    fn run<T>(
+    /// With `partition_ids`, examines only those. They are sorted and belong to the selected queue.
+    pub(super) fn rows(
         &self,
         context: &mut QueryContext<'_>,
         partition_ids: Option<&[i64]>,
-        query: fn(&mut QueryContext<'_>, &'static str, Params<'_>) -> T,
-    ) -> T {
-        let tenant = context.tenant_uuid();
-        query(
-            context,
-            include_str!("sql/group_stats.sql"),
-            &[
-                &tenant,
-                &self.limit,
-                &self.offset,
-                &self.queue,
-                &self.patterns,
-                &self.group,
-                &self.after.0,
-                &self.after.1,
-                &partition_ids,
-            ],
-        )
+    ) -> QueryResult<Arc<[Row]>> {
+        let sql = include_str!("sql/group_stats.sql");
+        let params: Params<'_> = &[
+            &context.tenant_uuid(),
+            &self.limit,
+            &self.offset,
+            &self.queue,
+            &self.patterns,
+            &self.group,
+            &self.after.0,
+            &self.after.1,
+            &partition_ids,
+        ];
+        match partition_ids {
+            Some(_) => context.query_statistics(sql, params).map(Arc::from),
+            None => context.query_cached(sql, params),
+        }
     }
 }
 

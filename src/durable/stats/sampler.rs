@@ -230,13 +230,13 @@ impl DatabaseSampler {
                 let backlog = Backlog {
                     depth: queue.messages.total as u64,
                     lag: queue.messages.pending as u64,
-                    oldest_age: duration(queue.time_lag_us.max),
+                    oldest_age: duration(queue.totals.time_lag_us.max),
                     delay_s: queue.options.delay_s.max(queue.options.window_s),
                     dead_letters: queue.messages.dead_letter as u64,
                     new_dead_letters: new_dead_letters.get(&queue.id).copied().unwrap_or(0),
                     max_size: Some(queue.options.max_size).filter(|&limit| limit > 0),
-                    drops_oldest: queue.options.drop_oldest && queue.options.max_size > 0,
-                    has_leases: queue.leases > 0,
+                    drops_oldest: queue.options.overflow_size().is_some(),
+                    has_leases: queue.totals.leases > 0,
                     sample_age_s: queue.sampling.map_or(0, |sampling| sampling.stats_age),
                     is_missing: queue.sampling.is_some_and(|sampling| {
                         sampling.partial || sampling.stats_age >= SAMPLE_AGE_MAX_S

@@ -1,5 +1,7 @@
 //! Loads the per-queue aggregates that most statistics routes are built from.
 
+use std::sync::Arc;
+
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio_postgres::Row;
@@ -7,7 +9,7 @@ use tokio_postgres::Row;
 use super::large::Sampling;
 use crate::failures::ConsumerError;
 use crate::query::samples::QueueSample;
-use crate::query::totals::{Lag, QueueTotals};
+use crate::query::totals::QueueTotals;
 use crate::query::{QueryContext, QueryResult, check_row_limit, queue_options};
 use crate::storage::{Params, expired_counts_of};
 use crate::types::{ExpiredCounts, QueueOptions};
@@ -65,27 +67,12 @@ pub(super) struct QueueStats {
     pub(super) created_us: i64,
     /// The database time at which the statistics were computed.
     pub(super) computed_us: i64,
-    pub(super) partitions: i64,
-    /// Partitions with pending messages.
-    pub(super) partitions_pending: i64,
-    /// Partitions with pending messages and no live lease.
-    pub(super) partitions_ready: i64,
-    /// Whether the selected group conflates, that is, receives only the newest message of each
-    /// partition. Set only by the single-queue routes.
-    pub(super) is_conflated: bool,
+    pub(super) totals: QueueTotals,
     pub(super) messages: MessageCounts,
-    /// Extrapolated from each partition's newest segment; likewise `bytes`.
-    pub(super) segments: i64,
-    pub(super) bytes: i64,
-    pub(super) leases: i64,
     pub(super) expired: ExpiredCounts,
     /// Number of long polls that are waiting on this queue by name.
     pub(super) waiting: usize,
     pub(super) last_error: Option<ConsumerError>,
-    /// Age of the oldest pending message. Zero unless [`QueueSelector::with_time_lag`] is set.
-    pub(super) time_lag_us: Lag,
-    /// Number of pending messages per partition.
-    pub(super) offset_lag: Lag,
     pub(super) sampling: Option<Sampling>,
 }
 
@@ -103,7 +90,7 @@ pub(super) struct QueueSelector<'a> {
     pub(super) after: Option<&'a str>,
     pub(super) limit: Option<i64>,
     pub(super) offset: i64,
-    /// Computes [`QueueStats::time_lag_us`], at the cost of an index lookup per lagging partition.
+    /// Computes [`QueueTotals::time_lag_us`], which costs an index lookup per lagging partition.
     pub(super) with_time_lag: bool,
 }
 
@@ -111,49 +98,39 @@ impl QueueSelector<'_> {
     /// Returns the selected queues, sorted by name. They no longer count towards the memory limit of
     /// the query, so a caller that loads several pages must reserve what it keeps.
     pub(super) fn load(&self, context: &mut QueryContext<'_>) -> QueryResult<Vec<QueueStats>> {
-        let rows =
-            self.run(context, None, |context, sql, params| context.query_cached(sql, params))?;
+        let rows = self.rows(context, None)?;
         check_row_limit(&rows)?;
         context.release(&rows);
         rows.iter().map(|row| QueueStats::from_row(row, self.group, context)).collect()
     }
 
-    /// Examines only the partitions with these sorted ids, which belong to the selected queue.
-    pub(super) fn load_partitions(
-        &self,
-        context: &mut QueryContext<'_>,
-        ids: &[i64],
-    ) -> QueryResult<Vec<Row>> {
-        self.run(context, Some(ids), |context, sql, params| context.query_statistics(sql, params))
-    }
-
-    fn run<T>(
+    /// With `partition_ids`, examines only those. They are sorted and belong to the selected queue.
+    pub(super) fn rows(
         &self,
         context: &mut QueryContext<'_>,
         partition_ids: Option<&[i64]>,
-        query: fn(&mut QueryContext<'_>, &'static str, Params<'_>) -> T,
-    ) -> T {
-        let tenant = context.tenant_uuid();
-        query(
-            context,
-            include_str!("sql/queue_stats.sql"),
-            &[
-                &tenant,
-                &self.name,
-                &self.namespace,
-                &self.task,
-                &self.group,
-                &self.after,
-                &self.limit,
-                &self.offset,
-                &self.with_time_lag,
-                &self.prefix,
-                &self.patterns,
-                &PARTITIONS_MAX,
-                &ROWS_MAX,
-                &partition_ids,
-            ],
-        )
+    ) -> QueryResult<Arc<[Row]>> {
+        let sql = include_str!("sql/queue_stats.sql");
+        let params: Params<'_> = &[
+            &context.tenant_uuid(),
+            &self.name,
+            &self.namespace,
+            &self.task,
+            &self.group,
+            &self.after,
+            &self.limit,
+            &self.offset,
+            &self.with_time_lag,
+            &self.prefix,
+            &self.patterns,
+            &PARTITIONS_MAX,
+            &ROWS_MAX,
+            &partition_ids,
+        ];
+        match partition_ids {
+            Some(_) => context.query_statistics(sql, params).map(Arc::from),
+            None => context.query_cached(sql, params),
+        }
     }
 }
 
@@ -199,10 +176,7 @@ impl QueueStats {
             options: queue_options(row)?,
             created_us: row.try_get("created_us")?,
             computed_us: row.try_get("now_us")?,
-            partitions: totals.partitions,
-            partitions_pending: totals.partitions_pending,
-            is_conflated: false,
-            partitions_ready: totals.partitions_ready,
+            totals,
             messages: MessageCounts {
                 total: totals.stored,
                 pending: totals.pending.sum,
@@ -211,18 +185,9 @@ impl QueueStats {
                 dead_letter: row.try_get("dead_letters")?,
                 failed: totals.failed,
             },
-            segments: totals.segments,
-            bytes: totals.bytes,
             expired: expired_counts_of(row)?,
             waiting: context.waiting_pops(name),
-            last_error: context
-                .engine()
-                .1
-                .queue_meter
-                .last_error(&context.queue_name(name), row.try_get("id")?),
-            leases: totals.leases,
-            time_lag_us: totals.time_lag_us,
-            offset_lag: totals.pending,
+            last_error: context.engine().1.queue_meter.last_error(&context.queue_name(name), id),
             sampling: sample.as_deref().map(Sampling::of),
         })
     }

@@ -44,12 +44,12 @@ impl From<QueueStats> for QueueFigures {
             namespace: stats.namespace,
             task: stats.task,
             computed_us: stats.computed_us,
-            partitions: stats.partitions,
-            partitions_pending: stats.partitions_pending,
-            leases: stats.leases,
+            partitions: stats.totals.partitions,
+            partitions_pending: stats.totals.partitions_pending,
+            leases: stats.totals.leases,
             messages: stats.messages,
-            time_lag_us: stats.time_lag_us,
-            offset_lag: stats.offset_lag,
+            time_lag_us: stats.totals.time_lag_us,
+            offset_lag: stats.totals.pending,
             is_partial: stats.sampling.is_some_and(|sampling| sampling.partial),
         }
     }

@@ -7,6 +7,7 @@ use super::seconds;
 use crate::query::api::{
     AsString, NameFilter, NextPage, Page, PageQuery, Pagination, Param, error_response, parse_name,
 };
+use crate::query::totals::QueueTotals;
 use crate::query::{self, Query, QueryContext, QueryError, QueryResult};
 use crate::queue::api::OptionsView;
 use crate::stats::large::{Sampling, ranked_partitions};
@@ -61,13 +62,16 @@ impl<'a> From<&'a QueueStats> for QueueSummary<'a> {
             namespace: &stats.namespace,
             task: &stats.task,
             created_at: Timestamp(stats.created_us),
-            retained_bytes: stats.bytes,
-            segments: SegmentCounts { segments: stats.segments, messages: stats.messages.total },
+            retained_bytes: stats.totals.bytes,
+            segments: SegmentCounts {
+                segments: stats.totals.segments,
+                messages: stats.totals.stored,
+            },
             expired: stats.expired,
             waiting: stats.waiting,
             sampling: stats.sampling,
         };
-        QueueSummary { fields, partitions: stats.partitions, messages: stats.messages }
+        QueueSummary { fields, partitions: stats.totals.partitions, messages: stats.messages }
     }
 }
 
@@ -164,7 +168,7 @@ fn query_queue(
     request: &Request<'_>,
     page: Page,
     group: Option<String>,
-    respond: impl Fn(&QueueStats, PartitionPage) -> QueryResult + Send + 'static,
+    respond: impl Fn(&mut QueryContext<'_>, &QueueStats, PartitionPage) -> QueryResult + Send + 'static,
 ) -> Result<Box<dyn Query>, ApiError> {
     let name = parse_name("queue", &request.param("queue")?)?;
     NameFilter::statistics(request, Class::Durable).permit(&name)?;
@@ -174,18 +178,11 @@ fn query_queue(
             group: group.as_deref(),
             ..QueueSelector::default()
         };
-        let Some(mut queue) = selector.load(context)?.pop() else {
+        let Some(queue) = selector.load(context)?.pop() else {
             return Ok(error_response(404, "not_found", "Queue not found"));
         };
-        queue.is_conflated = group.is_some()
-            && !context
-                .query(
-                    include_str!("../sql/is_conflated.sql"),
-                    &[&context.tenant_uuid(), &name, &group],
-                )?
-                .is_empty();
         let partitions = load_partitions(context, &queue, selector.group, &page)?;
-        respond(&queue, partitions)
+        respond(context, &queue, partitions)
     }))
 }
 
@@ -246,7 +243,7 @@ struct ConsumerErrorView<'a> {
 /// `GET /api/v1/resources/queues/{queue}`: a queue with its options and partitions.
 pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let contents = NameFilter::contents(request);
-    query_queue(request, Page::parse(request, READ_ROWS_MAX)?, None, move |stats, page| {
+    query_queue(request, Page::parse(request, READ_ROWS_MAX)?, None, move |_, stats, page| {
         let last_error = stats.last_error.as_ref().filter(|_| contents.allows(&stats.name));
         let last_error = last_error.map(|error| ConsumerErrorView {
             message: &error.message,
@@ -274,7 +271,7 @@ struct QueueWithConfig<'a> {
 
 /// `GET /api/v1/status/queues/{queue}`: like [`get`], with the queue in a nested object.
 pub fn get_status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
-    query_queue(request, Page::parse(request, READ_ROWS_MAX)?, None, |stats, page| {
+    query_queue(request, Page::parse(request, READ_ROWS_MAX)?, None, |_, stats, page| {
         let queue = QueueWithConfig {
             summary: QueueSummary::from(stats),
             config: OptionsView::from(&stats.options),
@@ -324,11 +321,16 @@ struct DepthParams {
 pub fn depth(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let (page, params) = Page::with_filter::<DepthParams>(request, READ_ROWS_MAX)?;
     let group = params.group.name("group")?;
-    query_queue(request, page, group.clone(), move |queue, page| {
+    query_queue(request, page, group.clone(), move |context, queue, page| {
         // An autoscaler would act on a depth that is too low.
         if queue.sampling.is_some_and(|sampling| sampling.partial) {
             return Err(QueryError::NotSampled);
         }
+        // A group that conflates receives only the newest message of each partition.
+        let sql = include_str!("../sql/is_conflated.sql");
+        let conflation = group.is_some()
+            && !context.query(sql, &[&context.tenant_uuid(), &queue.name, &group])?.is_empty();
+        let QueueTotals { partitions_pending, partitions_ready, .. } = queue.totals;
         let partitions = page.partitions.into_iter().map(|partition| PartitionDepth {
             partition: partition.name,
             pending: partition.stats.pending,
@@ -343,19 +345,11 @@ pub fn depth(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             ready: queue.messages.ready(),
             expired: queue.expired,
             waiting: queue.waiting,
-            partitions_pending: queue.partitions_pending,
-            partitions_ready: queue.partitions_ready,
-            conflation: queue.is_conflated,
-            effective_pending: if queue.is_conflated {
-                queue.partitions_pending
-            } else {
-                queue.messages.pending
-            },
-            effective_ready: if queue.is_conflated {
-                queue.partitions_ready
-            } else {
-                queue.messages.ready()
-            },
+            partitions_pending,
+            partitions_ready,
+            conflation,
+            effective_pending: if conflation { partitions_pending } else { queue.messages.pending },
+            effective_ready: if conflation { partitions_ready } else { queue.messages.ready() },
             partitions: partitions.collect(),
             sampling: queue.sampling,
             next_page: page.next_page,

@@ -112,7 +112,7 @@ impl Planner<'_> {
     ) -> Option<LockOutcome> {
         let own = held.iter().find(|permit| op.owner.is_some() && permit.owner == op.owner);
         let with_token = |token| held.iter().find(|permit| permit.row.version == token);
-        let (slot, ttl_us, value) = match op.action {
+        let (slot, ttl_us, owner, since) = match op.action {
             LockAction::Get => return None,
             LockAction::Release { slot, token } => {
                 with_token(token)?;
@@ -125,26 +125,16 @@ impl Planner<'_> {
                 }
                 let is_free =
                     |slot: &u32| held.get(*slot as usize).is_none_or(|permit| permit.slot != *slot);
-                (
-                    op.slots().find(is_free)?,
-                    ttl_us,
-                    PermitValue { owner: op.owner.clone(), since: None },
-                )
+                (op.slots().find(is_free)?, ttl_us, &op.owner, None)
             }
             LockAction::Renew { slot, token, ttl_us } => {
                 // The owner's token is stale if the response to its last renewal was lost.
                 let permit = with_token(token).or(own)?;
                 let since = jiff::Timestamp::from_microsecond(permit.since_us).ok();
-                (
-                    slot,
-                    ttl_us,
-                    PermitValue {
-                        owner: permit.owner.clone(),
-                        since: since.map(|time| format!("{time:.6}")),
-                    },
-                )
+                (slot, ttl_us, &permit.owner, since.map(|time| format!("{time:.6}")))
             }
         };
+        let value = PermitValue { owner: owner.clone(), since };
         let json = serde_json::to_string(&value).expect("a permit is serializable");
         let row = self.new_value(json.into(), Some(ttl_us));
         changes.insert(self.permit_key(op, slot), Some(row.clone()));

@@ -87,17 +87,15 @@ pub(super) fn find_message(
         if rows.is_empty() {
             return Ok(None);
         }
-        let mut keys = Vec::new();
         for row in &rows {
             base_offset = row.try_get("base_offset")?;
             // The SQL substring search also matches bytes that straddle two hashes.
             let hashes: &[u8] = row.try_get("hashes")?;
-            if hashes.chunks(hash.len()).any(|stored| stored == hash) {
-                keys.push(SegmentKey { partition_id, base_offset });
+            if !hashes.chunks(hash.len()).any(|stored| stored == hash) {
+                continue;
             }
-        }
-        // One at a time, because each can be as large as a request body.
-        for key in keys {
+            // One at a time, because each can be as large as a request body.
+            let key = SegmentKey { partition_id, base_offset };
             let Some(segment) = read_segments(context, &[key])?.pop().flatten() else {
                 continue;
             };

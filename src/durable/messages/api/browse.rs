@@ -109,9 +109,7 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             .map(|message| {
                 let partition = &partitions[&message.segment.partition_id];
                 let is_dead_letter = is_dead_letter(message.segment, message.offset);
-                let view = MessageView::new(context, message, partition, is_dead_letter);
-                // Only the detail route shows the groups.
-                MessageView { groups: Vec::new(), ..view }
+                MessageView::new(context, message, partition, is_dead_letter)
             })
             .collect();
         let cursors = partitions.values().flat_map(|partition| &partition.cursors);
@@ -298,35 +296,31 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let partition_id: Option<i64> = request.param("partitionId")?.parse().ok();
     let transaction_id = request.param("transactionId")?.to_string();
     let readable = NameFilter::contents(request);
-    Ok(query::boxed(move |context| {
-        let response = match partition_id {
-            // PostgreSQL rejects text parameters that contain NUL.
-            Some(id) if !transaction_id.contains('\0') => {
-                load_detail(context, &readable, id, &transaction_id)?
-            }
-            _ => None,
-        };
-        Ok(response.unwrap_or_else(|| error_response(404, "not_found", "Message not found")))
-    }))
+    Ok(query::boxed(move |context| load_detail(context, &readable, partition_id, &transaction_id)))
 }
 
 fn load_detail(
     context: &mut QueryContext<'_>,
     readable: &NameFilter,
-    partition_id: i64,
+    partition_id: Option<i64>,
     transaction_id: &str,
-) -> QueryResult<Option<JsonResponse>> {
+) -> QueryResult {
+    let not_found = || Ok(error_response(404, "not_found", "Message not found"));
+    // PostgreSQL rejects text parameters that contain NUL.
+    let Some(partition_id) = partition_id.filter(|_| !transaction_id.contains('\0')) else {
+        return not_found();
+    };
     // This is also the tenant check for the statements below.
     let Some(partition) = load_partitions(context, &[partition_id])?.remove(&partition_id) else {
-        return Ok(None);
+        return not_found();
     };
     if !readable.allows(&partition.queue) {
-        return Ok(Some(error_response(403, "scope_denied", ID_DENIED)));
+        return Ok(error_response(403, "scope_denied", ID_DENIED));
     }
     let stored = find_message(context, partition_id, transaction_id)?;
     let dead_letter = find_dead_letter(context, partition_id, transaction_id, stored.is_none())?;
     let Some(message) = stored.or_else(|| dead_letter.as_ref()?.segment.messages().next()) else {
-        return Ok(None);
+        return not_found();
     };
     let offset = message.offset;
     let is_encrypted = message.record.encrypted;
@@ -336,12 +330,12 @@ fn load_detail(
     let view = MessageView::new(context, message, &partition, dead_letter.is_some());
     if let Some(err) = view.payload_error {
         let text = format!("the message {}", err.text());
-        return Ok(Some(error_response(500, err.code(), &text)));
+        return Ok(error_response(500, err.code(), &text));
     }
-    let groups = &view.groups;
+    let groups = &partition.progress(offset);
     let leasing = groups.iter().find(|group| group.lease_expires_at.is_some());
     let retries = groups.iter().map(|group| group.retry_count).max();
-    Ok(Some(JsonResponse::ok(&MessageDetail {
+    Ok(JsonResponse::ok(&MessageDetail {
         message: &view,
         offset,
         retry_count: dead_letter.map_or(retries.unwrap_or(0), |dead| dead.retries),
@@ -355,7 +349,7 @@ fn load_detail(
         is_encrypted,
         error_message: dead_letter.map(|dead| dead.error.as_str()),
         mode: ConsumptionMode::from_cursors(partition.cursors.iter()),
-    })))
+    }))
 }
 
 fn find_dead_letter(
@@ -590,8 +584,6 @@ struct MessageView<'a> {
     payload: Option<RawJson>,
     #[serde(skip)]
     payload_error: Option<PayloadError>,
-    #[serde(skip)]
-    groups: Vec<GroupProgress<'a>>,
 }
 
 /// The segment's base offset, and the message's index within the segment.
@@ -655,7 +647,6 @@ impl<'a> MessageView<'a> {
             data: payload.clone().ok(),
             payload: payload.clone().ok(),
             payload_error: payload.err(),
-            groups,
         }
     }
 }

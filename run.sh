@@ -16,7 +16,7 @@ if uses_embedded_postgresql && ! require_postgresql; then
   say "or set QUEEN_PG_BIN to the directory of initdb, or DATABASE_URL to a running server."
 fi
 
-say "building (the first build takes 5 to 11 minutes on two cores)"
+say "building (the first build takes 5 to 15 minutes on two cores)"
 cargo build --release --locked --bin queen
 say "starting the broker; press Ctrl-C to stop it"
 exec "$target_dir/release/queen" "$@"

@@ -91,7 +91,7 @@ install_prerequisites() {
   fi
   if [ -z "${SHOP_BROKER:-}" ]; then
     require_rust
-    say "building the broker (the first build takes 5 to 11 minutes on two cores)"
+    say "building the broker (the first build takes 5 to 15 minutes on two cores)"
     (cd "$checkout" && cargo build --release --locked --bin queen)
     SHOP_BROKER=$target_dir/release/queen
   fi

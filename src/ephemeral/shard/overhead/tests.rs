@@ -180,6 +180,24 @@ fn grant_limits_groups_whose_cursors_do_not_exist_yet() {
 }
 
 #[test]
+fn only_the_first_group_is_admitted_without_room_for_all_its_cursors() {
+    let mut test = Test::new(false);
+    for number in 0..100 {
+        test.push(FIRST, &number.to_string(), 1, 1).unwrap();
+    }
+    let registry = Arc::clone(&test.registry);
+    let overhead = registry.overhead();
+    overhead.add_storage((BROKER_BYTES - overhead.used_bytes()) as i64);
+    let everywhere = |group| Pop { partition: None, batch: 1, ..pop("0", group) };
+    assert_eq!(test.pop(FIRST, everywhere("first")), Ok(1));
+
+    // This leaves room for about 50 cursors.
+    overhead.add_storage(BROKER_BYTES as i64 - overhead.used_bytes() as i64 - 6_000);
+    assert!(test.pop(FIRST, everywhere("second")).is_err());
+    assert_eq!(test.pop(FIRST, pop("99", "second")), Ok(1));
+}
+
+#[test]
 fn grant_limits_parked_pops() {
     let mut test = Test::new(true);
     let parked = || Pop { wait_ms: Some(1_000), ..pop("p", "g") };

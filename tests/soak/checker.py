@@ -20,8 +20,9 @@ NOT_RUN = {"no_responders", "service_overloaded", "unavailable"}
 MAY_HAVE_RUN = {"worker_lost", "timeout", "outcome_unknown"}
 AFTER_MOVE = ("no reply", "not delivered", "disconnected", "503")
 BEHIND_CUT = ("503 owner_moved", "503 ephemeral_forward_failed")
-# The clients' timeout is 10 s. The rest is for scheduling on a saturated machine.
+# The clients' timeout is 10 s, or 20 s for a stream. The rest is for scheduling on a saturated machine.
 DURATION_MAX_MS = 12_000
+STREAM_DURATION_MAX_MS = 22_000
 # A fault explains the errors of operations that start up to this much later.
 RECOVERY_S = 8
 # The time in which a message or its gap must arrive.
@@ -125,7 +126,7 @@ class Checker:
             self.violation(f"{broker} logged an exclusion without a fault: {line}")
 
     def on_call(self, kind, client, lane, id, outcome, duration_ms):
-        if duration_ms > DURATION_MAX_MS:
+        if duration_ms > (STREAM_DURATION_MAX_MS if kind == "stream" else DURATION_MAX_MS):
             self.violation(f"{kind} {id} ended with {outcome} after {duration_ms} ms")
         if outcome == "ok":
             return self.succeed(client, kind, lane)

@@ -7,6 +7,7 @@ import { Client, QueenError } from "../../clients/javascript/index.js";
 
 const QUEUES = 4;
 const TIMEOUT = { timeoutMs: 10_000 };
+const STREAM_TIMEOUT = { timeoutMs: 20_000 };
 const ID_BYTES = 40;
 const TENANT = "00000000-0000-0000-0000-000000000001";
 
@@ -49,7 +50,7 @@ async function large(id, n) {
 async function stream(id, n) {
   const request = { id, count: (n * 37) % 100, text: "x".repeat((n % 7) * 1000) };
   let index = 0;
-  for await (const part of client.requestStream(`stream.${n % QUEUES}`, request, TIMEOUT)) {
+  for await (const part of client.requestStream(`stream.${n % QUEUES}`, request, STREAM_TIMEOUT)) {
     if (!isDeepStrictEqual(part, [index, request])) return false;
     if (n % 11 === 10 && index === 5) return true;
     index++;

@@ -17,6 +17,8 @@ from queen_rpc import Client, QueenError
 
 QUEUES = 4
 TIMEOUT_S = 10
+# A long stream takes several round trips.
+STREAM_TIMEOUT_S = 20
 ID_BYTES = 40
 TENANT = "00000000-0000-0000-0000-000000000001"
 
@@ -69,7 +71,7 @@ async def stream(id, n):
     """Some streams exceed the flow control window, and some are abandoned."""
     request = {"id": id, "count": n * 37 % 100, "text": "x" * (n % 7 * 1000)}
     index = 0
-    async for part in client.request_stream(f"stream.{n % QUEUES}", request, TIMEOUT_S):
+    async for part in client.request_stream(f"stream.{n % QUEUES}", request, STREAM_TIMEOUT_S):
         if part != [index, request]:
             return False
         if n % 11 == 10 and index == 5:

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 const QUEUES: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(10);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 const ID_BYTES: usize = 40;
 const TENANT: &str = "00000000-0000-0000-0000-000000000001";
@@ -68,7 +69,7 @@ async fn read_stream(client: &Client, id: &str, n: usize) -> Result<bool, Error>
     let count = n * 37 % 100;
     let request = json!({"id": id, "count": count, "text": "x".repeat(n % 7 * 1000)});
     let queue = format!("stream.{}", n % QUEUES);
-    let mut parts = client.request_stream::<Value>(&queue, &request, TIMEOUT).await?;
+    let mut parts = client.request_stream::<Value>(&queue, &request, STREAM_TIMEOUT).await?;
     let mut index = 0;
     while let Some(part) = parts.next().await {
         if part? != json!([index, request]) {

@@ -7,6 +7,5 @@ source tuning/prerequisites.sh
 source tests/support/playwright.sh
 "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --editable clients/python
 
-export QUEEN_STALL_MS=10000
 source tests/support/broker.sh
 "$venv/bin/python" -B tests/clients/dashboard_screenshot.py "$url" docs/dashboard.png

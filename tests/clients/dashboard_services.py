@@ -1,4 +1,4 @@
-"""Failing and healthy services and topics on sessions, for the dashboard's test and its screenshot.
+"""Failing and healthy services and topics on sessions, for the dashboard's test.
 
 PROBLEMS lists the ones that fail. The others must not be reported:
 

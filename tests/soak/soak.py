@@ -353,7 +353,7 @@ class Soak:
 
     def check_logs(self):
         for log in sorted(self.dir.glob("*.log")):
-            if found := re.search(r".*(panicked|Traceback).*", log.read_text(errors="replace")):
+            if found := re.search(r".*(panicked|Traceback|sent an invalid frame).*", log.read_text(errors="replace")):
                 self.violation(f"{log.name}: {found[0]}")
 
     def run(self):

@@ -30,6 +30,8 @@ pub struct MessageLink {
 
 /// What happens on the links of a core.
 pub enum LinkEvent {
+    /// On an accepted link, send nothing until a message has arrived. The peer may have opened it
+    /// only for durable requests or a spool replay, and a message would then close it.
     Opened(MessageLink),
     /// The link closes once `Host::uses_link` is false, so it must not be used for anything new.
     Retired(u32),

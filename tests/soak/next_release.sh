@@ -36,8 +36,10 @@ edit src/messaging/message.rs '/^pub enum Message /,/^}/ s/^}/Greeting }/'
 edit src/messaging/message.rs 's/Message::Census\(_\)/& | Message::Greeting/'
 edit src/messaging/lib.rs 's/Message::Census\(_\)/& | Message::Greeting/'
 edit src/messaging/lib.rs '/&Message::Census\(report\) =>/ i Message::Greeting => return eprintln!("received a greeting"),'
+# Only the end that has opened a link may send the first message; see `LinkEvent::Opened`.
 edit src/server/request/links.rs "/LinkEvent::Opened\(sender\) => \{/ a \
-  if sender.version() >= $version || std::env::var_os(\"SEND_TO_OLD_PEERS\").is_some() { \
+  let may_send = sender.version() >= $version || std::env::var_os(\"SEND_TO_OLD_PEERS\").is_some(); \
+  if may_send && sender.broker.is_some() { \
     let (fields, body) = Message::Greeting.encode(runtime::now()); \
     sender.send(0, None, fields, body); \
   }"

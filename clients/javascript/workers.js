@@ -1,6 +1,7 @@
 // Runs a handler for each job of a queue. docs/reference/jobs.md has the rules.
 // A *failure* is the fields of a negative ack.
 
+import { SharedAcks } from "./acks.js";
 import { ApplicationError, PermanentError, QueenError, closedError } from "./errors.js";
 import { isOutage, segment } from "./http.js";
 import { checkReceived } from "./payloads.js";
@@ -241,6 +242,7 @@ const toAck = (message) => Object.fromEntries(ACK_FIELDS.map((name) => [name, me
 /** The messages that a pop has taken from one partition are a batch, which runs in order in one slot. */
 export class DurableWorker extends Worker {
   #leaseSeconds = Math.ceil((this.options.leaseMs ?? 30_000) / 1000);
+  #acks = new SharedAcks(this);
 
   popTarget(partitions) {
     const query = { consumerGroup: this.options.group, subscriptionMode: "all", leaseSeconds: this.#leaseSeconds };
@@ -332,8 +334,10 @@ export class DurableWorker extends Worker {
 
   /** Returns false if the ack is rejected. Throws if the writes are. */
   async #commit(writes, message) {
+    const { isAcked, ...history } = writes.length ? {} : await this.#acks.complete(toAck(message));
+    if (isAcked) return true;
+    // An ack that has failed in a shared request is repeated alone, so that any error is this job's own.
     const acks = [{ type: "ack", ...toAck(message) }];
-    const history = {};
     try {
       const markerExists = !(await commit(this, writes, acks, { history }));
       if (markerExists) await commit(this, [], acks, { history });

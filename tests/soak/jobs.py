@@ -19,7 +19,7 @@ BATCH = 10
 PARTITIONS = 4
 LEASE_S = 5
 OPTIONS = dict(leaseTime=LEASE_S, dedupWindowSeconds=120, retentionEnabled=True, retentionSeconds=60)
-# A worker commits each job separately, so producers must wait for it, or retention would delete jobs.
+# A worker acks each job before it starts the next, so producers must wait for it, or retention would delete jobs.
 BACKLOG_MAX = 100
 # The producer of another release may keep the backlog high.
 BACKLOG_WAIT_S = 5
@@ -48,6 +48,11 @@ async def recorded_attempt(http, request, *arguments, attempt=Http.attempt):
     elif request.target == "/api/v1/transaction" and response["success"]:
         [ack] = json.loads(request.body)["operations"]
         record("acked", [ack["transactionId"]], time.monotonic())
+    elif request.target == "/api/v1/ack/batch":
+        # An ack with a status fails or releases its job.
+        outcomes = zip(json.loads(request.body)["acknowledgments"], response)
+        ids = [ack["transactionId"] for ack, result in outcomes if result["success"] and "status" not in ack]
+        record("acked", ids, time.monotonic())
     return response
 
 

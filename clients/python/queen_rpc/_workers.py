@@ -13,6 +13,7 @@ from itertools import groupby
 from math import ceil, inf
 from time import monotonic
 
+from ._acks import SharedAcks
 from ._handler import JobHandler, call_in_thread, check_concurrency
 from ._http import API, OUTAGE_CODES, Request, present, segment
 from ._members import CLOSE_TIMEOUT_S, Consumer
@@ -298,6 +299,7 @@ class DurableWorker(Worker):
         if not 0 < lease < inf:
             raise ValueError("lease must be a positive number of seconds")
         self._lease_s = ceil(lease)
+        self._acks = SharedAcks(self._send)
         super().__init__(connection, queue, handler, concurrency, group, blocking, timeout)
 
     def _pop_request(self, slots, wait):
@@ -386,7 +388,12 @@ class DurableWorker(Worker):
 
     async def _commit(self, writes, ack):
         """Returns False if the ack is rejected. Raises an error if the writes are."""
+        is_acked, may_have_run = (False, False) if writes else await self._acks.complete(ack)
+        if is_acked:
+            return True
+        # An ack that has failed in a shared request is repeated alone, so that any error is this job's own.
         commit = Commit(writes, ack)
+        commit.may_have_run = may_have_run
         response = await self._send(commit)
         if response.get("reason") == "rejected_ack":
             log.warning(OUTCOME_UNKNOWN if commit.may_have_run else LEASE_LOST, self._queue, ack["transactionId"])
@@ -405,3 +412,7 @@ class DurableWorker(Worker):
     async def _ack(self, acks):
         body = present(acknowledgments=acks, consumerGroup=self._group)
         return await self._send(Request("POST", f"{API}/ack/batch", body, is_idempotent=True))
+
+    async def _finish(self):
+        await super()._finish()
+        self._acks.cancel()

@@ -345,7 +345,7 @@ def test_rest_of_a_slow_batch_is_released_without_counting_a_delivery(client, br
     time.sleep(1.1)
     job.finish()
     assert client.expect_job(2).attempt == 1
-    assert proxy.count("/ack") >= 1
+    assert proxy.count("/ack") >= 2, "one completes the first job, and one releases the second"
 
 
 def test_new_group_starts_at_the_oldest_message(client, broker, queue):

@@ -1,0 +1,107 @@
+"""Jobs without writes, whose acks share requests."""
+
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+from remote import HERE, NODE
+from servers import LONG, Proxy, eventually
+from test_workers import LONG_LEASE, assert_completed, start_batch
+
+BACKLOG_WORKERS = {
+    "asyncio": [sys.executable, HERE / "backlog_worker.py", "asyncio"],
+    "threads": [sys.executable, HERE / "backlog_worker.py", "threads"],
+    "javascript": [NODE, HERE / "backlog_worker.mjs"],
+}
+
+
+def start_jobs(client, broker, queue, count):
+    """Returns that many running jobs, each of its own partition."""
+    for number in range(count):
+        broker.push(queue, number, partition=str(number))
+    client.work(queue, concurrency=count, group="g", lease=LONG_LEASE)
+    return [client.next_job() for _ in range(count)]
+
+
+def finish_behind_held_ack(proxy, first, *others):
+    """Finishes the other jobs while the ack of the first waits in the proxy."""
+    proxy.held = "/ack"
+    first.finish()
+    eventually(lambda: proxy.count("/ack"))
+    for job in others:
+        job.finish()
+    # The response to this command follows the end of those handlers, except for blocking ones.
+    first.client.http("GET", "/livez", None, timeout=LONG)
+
+
+@pytest.mark.parametrize("library", BACKLOG_WORKERS)
+def test_backlog_takes_few_requests_per_job(broker, queue, library):
+    jobs = 2000
+    # As with hashed partitions, each job also needs a pop.
+    broker.api("POST", "push", {"items": [{"queue": queue, "partition": str(n), "payload": n} for n in range(jobs)]})
+    with closing(Proxy(broker)) as proxy:
+        subprocess.run([*BACKLOG_WORKERS[library], proxy.url, queue, str(jobs)], check=True, timeout=LONG)
+    assert broker.depth(queue)["pending"] == 0
+    assert len(proxy.requests) <= 0.15 * jobs
+
+
+def test_each_job_gets_the_result_of_its_own_ack(client, broker, proxy, queue):
+    jobs = start_jobs(client, broker, queue, 4)
+    lost = jobs[2]
+    broker.api("POST", f"consumer-groups/g/queues/{queue}/partitions/{lost.partition}/seek", {"toEnd": True})
+    finish_behind_held_ack(proxy, *jobs)
+    proxy.held = None
+    client.wait_for_log(lost.key)
+    assert_completed(broker, queue)
+    client.close_worker()
+    assert [job for job in jobs if job.key in "".join(client.logs)] == [lost]
+
+
+def test_rejected_request_spends_no_retry(client, broker, proxy, queue):
+    proxy.unknown_fields = [b"acknowledgments"]
+    for job in start_jobs(client, broker, queue, 3):
+        job.finish()
+    assert_completed(broker, queue)
+    assert proxy.count("/ack") and client.jobs.empty()
+    assert all("retrying" in line for line in client.logs), client.logs
+
+
+def test_job_completes_once_if_the_response_to_its_ack_is_lost(client, broker, proxy, queue):
+    first = start_batch(client, broker, queue, 1, 2)
+    # The lease outlasts the first job, so the broker can confirm its ack. It ends with the last.
+    proxy.lose_response("/ack")
+    first.finish()
+    last = client.expect_job(2)
+    proxy.lose_response("/ack")
+    last.finish()
+    client.wait_for_log(f"job {last.key} was either committed")
+    assert first.key not in "".join(client.logs)
+    assert_completed(broker, queue)
+    assert client.jobs.empty()
+
+
+def test_job_keeps_its_slot_until_its_ack_and_sigterm_waits_for_that(client, broker, proxy, queue, name):
+    jobs = start_jobs(client, broker, queue, 3)
+    broker.push(queue, "waiting")
+    # The end of this service shows that the signal has been handled.
+    client.serve(name, concurrency=1)
+    finish_behind_held_ack(proxy, *jobs)
+    client.process.terminate()
+    eventually(lambda: not broker.api("GET", f"ephemeral/queues/{name}/members")["members"])
+    assert broker.depth(queue)["processing"] == 3
+    proxy.held = None
+    assert client.process.wait(LONG) == 0
+    assert (broker.depth(queue)["pending"], broker.depth(queue)["processing"]) == (1, 0)
+    assert client.jobs.empty()
+
+
+def test_close_times_out_while_acks_wait(client, broker, proxy, queue):
+    finish_behind_held_ack(proxy, *start_jobs(client, broker, queue, 3))
+    client.close_worker(timeout=0.1)
+    client.wait_for_log("close timed out; unfinished jobs: 3")
+    client.process.terminate()
+    proxy.held = None
+    assert client.process.wait(LONG) == 0
+    assert all("close timed out" in line or "retrying" in line for line in client.logs), client.logs
+    assert broker.dead_letters(queue) == []

@@ -200,7 +200,9 @@ export class Client {
 
   async http(method, path, body, options) {
     if (!path?.startsWith("/")) throw new TypeError('the path must start with "/", as in /api/v1/dlq');
-    const canResend = /^GET$/i.test(method) && !/^\/api\/v1(\/ephemeral)?\/pop\b/.test(path);
+    method = method.toUpperCase();
+    if (["GET", "HEAD"].includes(method) && (body ?? null) !== null) throw new TypeError(`${method} takes no body`);
+    const canResend = method === "GET" && !/^\/api\/v1(\/ephemeral)?\/pop\b/.test(path);
     const request = { known: { query: OBJECT }, body, canResend, acceptsText: true };
     return checkReceived(await this.#http.call(method, path, request, options));
   }

@@ -19,7 +19,7 @@ const OUTAGE_CODES = [...UNAVAILABLE_CODES, "outcome_unknown", "too_many_connect
 
 export const isOutage = ({ code }) => OUTAGE_CODES.includes(code);
 
-/** `fetch` removes dot segments from a path, even if they are percent-encoded. */
+/** A `URL` removes dot segments from its path, even if they are percent-encoded. */
 export const isSegment = (name) => typeof name === "string" && !/^\.{0,2}$/.test(name);
 
 export function segment(name) {
@@ -38,20 +38,17 @@ async function exchange(fetch, broker, { token, tenant }, { method, path, body, 
   const headers = { "content-type": "application/json" };
   if (token) headers.authorization = `Bearer ${token}`;
   if (tenant) headers["x-queen-tenant"] = tenant;
-  // A browser's cache would make equal long polls wait for each other.
-  const options = { method, headers, body, signal, redirect: "manual", cache: "no-store" };
   try {
-    const response = await fetch(broker.httpUrl + path, options);
-    const text = (await response.text()) || null;
-    const isJson = text && response.headers.get("content-type")?.includes("json");
-    const result = isJson ? parseJson(text) : text;
-    if (response.ok && (isJson || acceptsText || response.status === 204)) return { body: result };
-    throw responseError(response.status, result);
+    const { status, contentType, text } = await fetch(broker.httpUrl + path, { method, headers, body, signal });
+    const isJson = text && /json/.test(contentType);
+    const result = isJson ? parseJson(text) : text || null;
+    const isSuccess = status >= 200 && status < 300;
+    if (isSuccess && (isJson || acceptsText || status === 204)) return { body: result };
+    throw responseError(status, result);
   } catch (error) {
     if (error instanceof QueenError) throw error;
-    // In Node.js, a failure of the network has a cause, and an invalid argument has none.
-    if (error instanceof TypeError && !error.cause && !platform.isBrowser) throw error;
-    const { isUnsent, message, code } = error.cause ?? error;
+    const { isUnsent, message, code } = error;
+    if (code === "UND_ERR_INVALID_ARG") throw new TypeError(message);
     const route = broker.proxy ? `${broker.httpUrl} through the proxy ${broker.proxy.host}` : broker.httpUrl;
     throw new QueenError(isUnsent ? "unavailable" : "outcome_unknown", `no response from ${route}: ${message || code}`);
   }
@@ -102,7 +99,7 @@ export class Http {
       attemptMs,
     };
     const response = this.#repeat(request, options);
-    if (method.toUpperCase() !== "GET") this.#writes.add(response);
+    if (method !== "GET") this.#writes.add(response);
     return response.finally(() => this.#writes.delete(response));
   }
 

@@ -16,6 +16,8 @@ export * from "./client.js";
 
 // A launcher such as `npm start` forwards a signal that its child has also received, within this time.
 const FORWARDING_DELAY_MAX_MS = 500;
+// Some firewalls reject a request without a user agent, and `request` does not decompress a response.
+const HEADERS = { "user-agent": "queen-rpc", "accept-encoding": "identity" };
 
 /** Node.js abandons an address when it tries the next, so that delay must grow with the timeout. */
 const tcpOptions = (timeoutMs) => ({ autoSelectFamily: true, autoSelectFamilyAttemptTimeout: timeoutMs >> 3 });
@@ -43,11 +45,11 @@ class Socket extends WebSocket {
   }
 }
 
-/** `signal` closes the connections. The `cause` of a failure to connect has `isUnsent`. */
+/** `signal` closes the connections. The error of a failure to connect has `isUnsent`. */
 async function createFetch(tls, signal) {
   setMaxListeners(0, signal);
-  // The global `fetch` takes no TLS options or proxy. This package implements it.
-  const { Agent, buildConnector, fetch } = await import("undici");
+  // The global `fetch` takes no TLS options or proxy, and needs much more CPU time than `request`.
+  const { Agent, buildConnector, request } = await import("undici");
   const failedAfterMs = new Map();
 
   async function connect(target) {
@@ -77,7 +79,14 @@ async function createFetch(tls, signal) {
   }
 
   const dispatcher = new Agent({ connect: callbackify(connect), headersTimeout: 0 });
-  return (url, options) => fetch(url, { ...options, dispatcher });
+  return async (url, options) => {
+    const { statusCode, headers, body } = await request(url, {
+      ...options,
+      headers: { ...options.headers, ...HEADERS },
+      dispatcher,
+    });
+    return { status: statusCode, contentType: headers["content-type"], text: await body.text() };
+  };
 }
 
 function onStopSignal(stop) {

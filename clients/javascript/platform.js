@@ -3,13 +3,20 @@
 const encoder = new TextEncoder();
 const decoder = new TextDecoder("utf-8", { fatal: true });
 
+async function fetchText(url, options) {
+  // A browser's cache would make equal long polls wait for each other.
+  const response = await fetch(url, { ...options, redirect: "manual", cache: "no-store" });
+  return { status: response.status, contentType: response.headers.get("content-type"), text: await response.text() };
+}
+
 export const platform = {
   /** A browser shows a page neither the pings of RFC 6455 nor the progress of a message. */
   isBrowser: true,
   /** Returns the URL of the proxy for a broker, if the library has to use one itself. */
   selectProxy: () => undefined,
   openSocket: (url) => Object.assign(new WebSocket(url), { binaryType: "arraybuffer" }),
-  createFetch: () => fetch,
+  /** Returns a function like `fetchText`, which follows no redirect. */
+  createFetch: () => fetchText,
   /** Unlike `randomUUID`, `getRandomValues` is available on insecure origins. */
   randomBytes: (length) => crypto.getRandomValues(new Uint8Array(length)),
   /** The contents are unspecified. */

@@ -55,6 +55,25 @@ const checks = {
     await client.close();
   },
 
+  async unusualRequestsAndResponsesAreHandledAsByFetch() {
+    const server = createServer(({ method, url: path, headers }, response) => {
+      if (path === "/redirect") return response.writeHead(307, { location: "/" }).end();
+      if (path === "/truncated") return response.writeHead(200).write("{", () => response.destroy());
+      response.writeHead(200, { "content-type": ["application/json", "application/json"] });
+      response.end(`\ufeff${JSON.stringify({ method, ...headers })}`);
+    });
+    const target = `http://${await listen(server)}`;
+    const client = new Client(target, { token: "secret", tenant: "acme" });
+    const sent = await client.http("post", "/", null, LONG);
+    assert.deepEqual([sent.method, sent.authorization, sent["x-queen-tenant"]], ["POST", "Bearer secret", "acme"]);
+    assert.deepEqual([sent["user-agent"], sent["accept-encoding"]], ["queen-rpc", "identity"]);
+    await assert.rejects(client.http("POST", "/redirect", null, LONG), { code: "invalid_reply", status: 307 });
+    await assert.rejects(client.http("POST", "/truncated", null, LONG), { code: "outcome_unknown" });
+    await assert.rejects(client.http("NOT VALID", "/", null, LONG), TypeError);
+    await assert.rejects(new Client(target, { token: "\u{1f41d}" }).http("GET", "/", null, LONG), TypeError);
+    await client.close();
+  },
+
   async signalEndsARequestOrAWorkerAndKeepsNoListeners(client, queue) {
     const controller = new AbortController();
     const { signal } = controller;

@@ -31,7 +31,9 @@ function responseError(status, body) {
   const message = body?.detail ?? body?.error ?? `a response with status ${status} is not from a broker; check the URL`;
   const mayHaveRun = body?.code === "ephemeral_forward_failed" && body.reason !== "not_executed";
   const code = body?.code ?? (status >= 300 && status < 500 ? "invalid_reply" : "outcome_unknown");
-  return new QueenError(mayHaveRun ? "outcome_unknown" : code, message, { status });
+  // A broker of 0.6.0 says this only in the text.
+  const permanent = body?.permanent ?? (code === "queue_full" && message.includes("can never fit"));
+  return new QueenError(mayHaveRun ? "outcome_unknown" : code, message, { status, permanent });
 }
 
 async function exchange(fetch, broker, { token, tenant }, { method, path, body, acceptsText }, signal) {

@@ -256,6 +256,8 @@ export class QueenError extends Error {
   readonly data?: unknown;
   /** How many replies `requestMany` lacked at its `timeout`, if the broker had counted them. */
   readonly missing?: number;
+  /** True for a `queue_full` that waiting cannot end, because the push can never fit. */
+  readonly permanent?: boolean;
 }
 
 /** Messages may be missing at this point of a subscription, for example after a reconnect. */

@@ -33,7 +33,7 @@ const ERROR_LENGTH_MAX = 1000;
 const RETRY = { status: "retry" };
 
 function isTemporary(error) {
-  if ([401, 429, 503].includes(error.status)) return !error.message.includes("can never fit");
+  if ([401, 429, 503].includes(error.status)) return !error.permanent;
   return isOutage(error) || /^(kv|timers)_(quota_exceeded|disabled)$/.test(error.code);
 }
 

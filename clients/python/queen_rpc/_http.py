@@ -52,7 +52,9 @@ def result_of(request, response, content):
         raise QueenError(code, f"a response with status {status} is not from a broker; check the URL", status) from None
     if code == "ephemeral_forward_failed" and body.get("reason") != "not_executed":
         code = "outcome_unknown"
-    raise QueenError(code, message, status)
+    # A broker of 0.6.0 says this only in the text.
+    permanent = body.get("permanent", code == "queue_full" and "can never fit" in message)
+    raise QueenError(code, message, status, permanent=permanent)
 
 
 class Request:

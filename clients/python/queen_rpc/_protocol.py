@@ -46,6 +46,7 @@ class QueenError(Exception):
     in which case `status` is its HTTP status.
     `handler_code` and `data` are those of the handler's ApplicationError.
     `missing` is the number of replies that `request_many` lacked at its timeout, if that is known.
+    `permanent` is true for a "queue_full" that waiting cannot end, because the push can never fit.
     """
 
     def __init__(
@@ -56,9 +57,10 @@ class QueenError(Exception):
         handler_code: str | None = None,
         data: Any = None,
         missing: int | None = None,
+        permanent: bool = False,
     ):
-        super().__init__(code, message, status, handler_code, data, missing)
-        self.code, self.message, self.status, self.handler_code, self.data, self.missing = self.args
+        super().__init__(code, message, status, handler_code, data, missing, permanent)
+        self.code, self.message, self.status, self.handler_code, self.data, self.missing, self.permanent = self.args
 
     def __str__(self):
         return f"{self.code}: {self.message}"

@@ -53,8 +53,8 @@ current_job = ContextVar("current_job", default=None)
 
 
 def is_temporary(error):
-    if error.code == "queue_full":
-        return "can never fit" not in error.message
+    if error.permanent:
+        return False
     return error.status in (401, 429, 503) or error.code in OUTAGE_CODES + BLOCKED_WRITE_CODES
 
 

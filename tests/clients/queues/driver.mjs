@@ -73,7 +73,8 @@ createInterface({ input: process.stdin }).on("line", async (line) => {
   try {
     emit({ id: command.id, result: (await execute(...command.call)) ?? null });
   } catch (error) {
-    emit({ id: command.id, error: `${error instanceof QueenError ? error.code : "invalid"}: ${error.stack}` });
+    const code = error instanceof QueenError ? error.code : "invalid";
+    emit({ id: command.id, error: `${error.permanent ? "permanent " : ""}${code}: ${error.stack}` });
   }
 });
 emit({ ready: true });

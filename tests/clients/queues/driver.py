@@ -95,7 +95,9 @@ def respond(call, command):
     try:
         emit(id=command["id"], result=execute(call, *command["call"]))
     except Exception as error:
-        emit(id=command["id"], error=f"{error.code if isinstance(error, QueenError) else 'invalid'}: {error!r}")
+        code = error.code if isinstance(error, QueenError) else "invalid"
+        prefix = "permanent " if getattr(error, "permanent", False) else ""
+        emit(id=command["id"], error=f"{prefix}{code}: {error!r}")
 
 
 def read_commands(call):

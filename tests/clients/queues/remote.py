@@ -22,7 +22,10 @@ LIBRARIES = {
 
 
 class RemoteError(Exception):
-    """The message begins with the code of a QueenError, or with `invalid` for any other exception."""
+    """The message begins with the code of a QueenError, or with `invalid` for any other exception.
+
+    The code of a permanent error follows the word `permanent`.
+    """
 
 
 class Writes(list):

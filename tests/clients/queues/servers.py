@@ -189,6 +189,8 @@ class Proxy(socketserver.ThreadingTCPServer):
         self.held = None
         # These names are changed in requests, so that the broker rejects them as an older one does.
         self.unknown_fields = ()
+        # These bytes are changed in responses, as if the broker did not send them.
+        self.garbled = b""
         self.pending_loss = None
         threading.Thread(target=self.serve_forever, args=[0.02]).start()
 
@@ -226,6 +228,8 @@ class Proxy(socketserver.ThreadingTCPServer):
                     time.sleep(0.1)
             for field in self.unknown_fields if source is client else ():
                 data = data.replace(field, field[::-1])
+            if source is broker and self.garbled:
+                data = data.replace(self.garbled, self.garbled[::-1])
             if source is broker and (loss := self.pending_loss) and re.search(loss[0], request) and loss[1] in data:
                 self.pending_loss = None
                 return

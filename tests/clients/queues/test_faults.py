@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-from remote import RemoteError
+from remote import RemoteError, Writes
 from servers import HOST, eventually
 from test_workers import LONG_LEASE, effects, paused, step
 
@@ -71,6 +71,20 @@ def test_failover_passes_a_broker_that_cannot_reach_the_owner(connect, broker, n
     with fixed_response("503 Service Unavailable", "application/json", body) as url:
         client = connect(QUEEN_URL=f"{url},{broker.url}")
         assert client.ephemeral.push(name, 1)["pushed"] == 1
+
+
+@pytest.mark.parametrize("sign", ["field", "text"])
+def test_push_that_can_never_fit_fails_its_job(client, broker, proxy, queue, name, sign):
+    # A broker of 0.6.0 has only the text.
+    proxy.garbled = b"can never fit" if sign == "field" else b"permanent"
+    broker.configure(name, maxSize=1)
+    with pytest.raises(RemoteError, match="^permanent queue_full: "):
+        client.push_many(name, [{"payload": 1}, {"payload": 2}])
+    broker.push(queue, 1)
+    client.work(queue, concurrency=1)
+    client.next_job().finish(Writes().push(name, 1).push(name, 2))
+    [letter] = eventually(lambda: broker.dead_letters(queue))
+    assert ("can never fit" in letter["errorMessage"]) == (sign == "text")
 
 
 def test_requests_follow_the_session_to_another_broker(connect, broker, proxy, name):

@@ -19,6 +19,9 @@ pub const ROLLED_BACK: &str = "the transaction was rolled back";
 /// The `reason` that tells clients that they can safely repeat a request.
 const NOT_EXECUTED: &str = "not_executed";
 
+/// Stands for `permanent` in the `reason` of a [`Failure`], whose encoding cannot get a new field.
+const PERMANENT: &str = "permanent";
+
 /// An error response, by default `{"error": message, "code": code}`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
@@ -117,6 +120,9 @@ pub struct ErrorBody<'a> {
     code: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'a str>,
+    /// Present with `queue_full` if the request would not fit even an empty queue. Do not retry it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    permanent: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     field: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -197,15 +203,16 @@ impl ApiError {
             }
             _ => code,
         };
-        if let ErrorKind::Rejected(err) = &self.kind
-            && let RequestError::BadRequest { reason, field, .. } = &**err
-        {
-            body.reason = *reason;
-            body.field = field.as_deref();
-        }
-        if matches!(&self.kind, ErrorKind::Rejected(err) if **err == RequestError::OwnerUnreachable)
-        {
-            body.reason = Some(NOT_EXECUTED);
+        if let ErrorKind::Rejected(err) = &self.kind {
+            match &**err {
+                RequestError::BadRequest { reason, field, .. } => {
+                    body.reason = *reason;
+                    body.field = field.as_deref();
+                }
+                RequestError::OwnerUnreachable => body.reason = Some(NOT_EXECUTED),
+                RequestError::PushTooLarge { .. } => body.permanent = true,
+                _ => {}
+            }
         }
         if let ErrorKind::Field(err) = &self.kind {
             body.field = Some(&err.field);
@@ -271,8 +278,11 @@ impl Failure {
     }
 
     fn body(&self) -> ErrorBody<'_> {
-        let reason = self.reason.as_deref();
-        ErrorBody { error: &self.message, code: &self.code, reason, ..ErrorBody::default() }
+        let body = ErrorBody { error: &self.message, code: &self.code, ..ErrorBody::default() };
+        match self.reason.as_deref() {
+            Some(PERMANENT) => ErrorBody { permanent: true, ..body },
+            reason => ErrorBody { reason, ..body },
+        }
     }
 }
 
@@ -281,7 +291,8 @@ impl<E: Into<ApiError>> From<E> for Failure {
     fn from(err: E) -> Failure {
         let err: ApiError = err.into();
         let (status, code) = err.kind.status_and_code();
-        let reason = err.body().reason.map(Box::from);
+        let body = err.body();
+        let reason = body.reason.or(body.permanent.then_some(PERMANENT)).map(Box::from);
         let retry_after_s = err.kind.retry_after_s();
         Failure { status, code: code.into(), message: err.message, reason, retry_after_s }
     }
@@ -517,16 +528,9 @@ mod tests {
             limit: 2,
             backlog: None,
         };
-        let too_large = RequestError::PushTooLarge {
-            queue: Arc::clone(&queue),
-            option: "maxBytes",
-            limit: 10,
-            requested: 11,
-        };
         let bad = RequestError::bad_request("x");
         assert_response(bad, 400, "ephemeral_bad_request", None);
         assert_response(full, 429, "queue_full", Some("1"));
-        assert_response(too_large, 429, "queue_full", Some("1"));
         let quota = RequestError::QuotaExceeded { text };
         assert_response(quota, 403, "ephemeral_quota_exceeded", None);
         let gated = RequestError::FeatureGated { text };
@@ -560,12 +564,17 @@ mod tests {
 
     #[test]
     fn oversized_push_says_not_to_retry() {
-        let (_, body) = response(&RequestError::PushTooLarge {
+        let err = RequestError::PushTooLarge {
             queue: Arc::from("q"),
             option: "maxBytes",
             limit: 10,
             requested: 11,
-        });
+        };
+        let (head, body) = response(&err);
+        assert!(head.starts_with("HTTP/1.1 429 ") && head.contains("retry-after: 1"), "{head}");
+        assert!(body["code"] == "queue_full" && body["permanent"] == true, "{body}");
+        // The failure of a call has the same fields.
+        assert_eq!(serde_json::to_value(Failure::from(err).body()).unwrap(), body);
         let text = body["error"].as_str().unwrap();
         assert!(text.contains("can never fit and must not be retried"));
         assert!(text.contains("maxBytes 11") && text.contains("10"));

@@ -61,7 +61,7 @@ fn default_subscription_mode_applies() {
 }
 
 #[test]
-fn oversized_push_has_no_retry_after() {
+fn oversized_push_is_permanent_and_has_no_retry_after() {
     let queue = Queue::configured(json!({"maxSize": 3}));
     let push = |ids: &[&str]| {
         let item = |id: &&str| json!({"queue": queue.name, "transactionId": id, "payload": 1});
@@ -71,7 +71,7 @@ fn oversized_push_has_no_retry_after() {
     let oversized = push(&["1", "2", "3", "4"]);
     assert_eq!((oversized.status, oversized.header("retry-after")), (429, None));
     let body = oversized.json();
-    assert_eq!(body["code"], "queue_full");
+    assert_eq!((&body["code"], &body["permanent"]), (&json!("queue_full"), &json!(true)));
     let text = body["error"].as_str().unwrap();
     assert!(text.contains("it can never fit and must not be retried"), "{text}");
     push(&["1", "2"]).expect(201);
@@ -79,6 +79,15 @@ fn oversized_push_has_no_retry_after() {
     assert_eq!((full.status, full.header("retry-after")), (429, Some("1")));
     let text = full.json()["error"].to_string();
     assert!(text.contains("retry after messages are consumed"), "{text}");
+    assert_eq!(full.json().get("permanent"), None);
+
+    for (count, permanent) in [(4, json!(true)), (2, Value::Null)] {
+        let items = vec![json!({"queue": queue.name, "payload": 1}); count];
+        let request = json!({"operations": [{"type": "push", "items": items}]});
+        let body = queue.post("transaction", &request).expect(429);
+        assert_eq!([&body["code"], &body["reason"]], ["queue_full"; 2]);
+        assert_eq!(body["permanent"], permanent);
+    }
 }
 
 #[test]

@@ -31,7 +31,7 @@ impl Planner<'_> {
         let offset = unsettled.start;
         let was_alone = unsettled.end == offset + 1 && state.isolated_end > offset;
         let error = match limit {
-            0 => crashes::limit_error(&state),
+            0 => crashes::limit_error(&state, self.options(cursor.partition.queue)),
             _ => (was_alone && state.attempts >= limit)
                 .then(|| format!("not acknowledged after {} deliveries", state.attempts)),
         };

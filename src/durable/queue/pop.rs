@@ -14,7 +14,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::batch::BATCH_EXPIRY_WORK;
-use super::crashes::expired_leases;
+use super::crashes::{expired_leases, reported_count};
 use super::planner::{Blocked, Plan, Planner};
 use super::read::Messages;
 use crate::cache::autopilot::{GroupKey, Lease};
@@ -502,11 +502,13 @@ impl Planner<'_> {
             before.retries = 0;
             before.attempts = 0;
         }
-        before.expired_leases = expired_leases(&before);
+        let options = self.options(cursor.partition.queue);
+        before.expired_leases = expired_leases(&before, options);
+        let expired_leases = reported_count(before.expired_leases, options);
         before.isolated_end = self.isolated_end(cursor, pop.omits_batch);
         // A message that `maxDeliveries` redelivers on its own was already delivered in a batch.
         let attempts = before.attempts.max(i32::from(end <= before.isolated_end)).saturating_add(1);
-        let lease_s = pop.lease_s.unwrap_or(self.options(cursor.partition.queue).lease_s);
+        let lease_s = pop.lease_s.unwrap_or(options.lease_s);
         let is_repeated = start < before.batch_end && before.delivered_us > 0;
         let state = match lease_id {
             Some(_) => CursorState {
@@ -538,7 +540,7 @@ impl Planner<'_> {
             partition: self.cache.partition(cursor.partition).name.clone(),
             partition_id: cursor.partition.id,
             attempt: attempts.unsigned_abs(),
-            expired_leases: before.expired_leases.unsigned_abs(),
+            expired_leases,
             ttl: self.options(cursor.partition.queue).ttl(),
             slices: messages.slices,
         }

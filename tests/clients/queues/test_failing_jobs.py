@@ -9,12 +9,12 @@ from test_workers import LONG_LEASE, assert_completed, effects, start_batch, ste
 
 
 def make_suspects(broker, queue, *payloads):
-    """Pushes jobs that count as having had two expired leases, each to a partition of its name."""
+    """Pushes jobs that count as having had four expired leases, each to a partition of its name."""
     for payload in payloads:
         broker.push(queue, payload, partition=payload)
-        for _ in range(2):
+        for _ in range(4):
             [message] = broker.api("GET", f"pop/queue/{queue}/partition/{payload}")["messages"]
-            broker.api("POST", f"lease/{message['leaseId']}/extend", {"expiredLeases": {message["partitionId"]: 2}})
+            broker.api("POST", f"lease/{message['leaseId']}/extend", {"expiredLeases": {message["partitionId"]: 4}})
             ack = {name: message[name] for name in ("transactionId", "partitionId", "leaseId")}
             broker.api("POST", "ack", ack | {"status": "retry"})
 
@@ -120,7 +120,7 @@ def test_job_that_ends_its_process_is_dead_lettered(connect, broker, queue):
 
         eventually(has_ended)
         client.kill()
-        assert crashes <= 5
+        assert crashes <= 3
     [letter] = broker.dead_letters(queue)
     assert letter["data"] == "bad" and "crashes or blocks its worker" in letter["errorMessage"]
 
@@ -161,7 +161,7 @@ def test_crash_counts_first_against_a_suspect_that_ignores_its_timeout(client, b
         client.next_job()
     client.kill()
     pops = [broker.api("GET", f"pop/queue/{each}?wait=true") for each in (queue, name)]
-    assert [pop["messages"][0]["expiredLeases"] for pop in pops] == [3, 2]
+    assert [pop["messages"][0]["expiredLeases"] for pop in pops] == [5, 4]
 
 
 def test_ephemeral_job_is_retried_after_its_timeout(client, name):

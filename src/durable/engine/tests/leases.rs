@@ -154,8 +154,9 @@ fn only_expired_leases_of_a_message_that_ran_alone_dead_letter_it() {
             let messages = engine.pop(pop("q"));
             let [bad, good] =
                 ["bad", "good"].map(|id| messages.iter().find(|it| **it == id).unwrap());
-            assert_eq!([bad.expired_leases, good.expired_leases], [count, count.min(2)]);
-            if count >= 2 {
+            let expected = if count < 4 { [0, 0] } else { [count, 4] };
+            assert_eq!([bad.expired_leases, good.expired_leases], expected);
+            if count >= 4 {
                 set_expired_leases(engine, bad, count + 1);
             }
             engine.advance(IMPLICIT_LEASE_MS);
@@ -175,8 +176,19 @@ fn returned_message_has_not_crashed_its_consumer() {
     engine.push("a");
     for round in 0..10 {
         let message = engine.pop(pop("q")).remove(0);
-        assert_eq!(message.expired_leases, round.min(2));
-        set_expired_leases(&mut engine, &message, message.expired_leases + 1);
+        assert_eq!(message.expired_leases, if round < 4 { 0 } else { 4 });
+        set_expired_leases(&mut engine, &message, round.min(4) + 1);
         engine.ack(Ack { status: AckStatus::Retry, ..message.ack() });
+    }
+}
+
+#[test]
+fn delivery_limit_makes_a_suspect_after_two_expired_leases() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.push("a");
+    engine.configure(|options| options.max_deliveries = Set(10));
+    for expected in [0, 0, 2, 2] {
+        assert_eq!(engine.pop(pop("q"))[0].expired_leases, expected);
+        engine.advance(IMPLICIT_LEASE_MS + 1_000);
     }
 }

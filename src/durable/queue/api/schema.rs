@@ -97,7 +97,8 @@ pub(crate) struct DeliveredMessage {
     lease_id: String,
     consumer_group: String,
     delivery_attempt: u32,
-    /// The expired leases that count against the partition's first message. Absent if 0.
+    /// The expired leases that count against the partition's first message. Absent below 4, or below
+    /// 2 if the queue has `maxDeliveries`.
     expired_leases: Option<u32>,
 }
 

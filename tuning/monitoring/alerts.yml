@@ -183,7 +183,14 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "A consumer group of {{ $labels.queue }} acknowledges nothing; its page in the dashboard shows the blocking message."
+          summary: "A consumer group of {{ $labels.queue }} completes few or no jobs; `queen group show` and the dashboard show the blocking message."
+
+      - alert: QueenPartitionBlocked
+        expr: queen_queue_blocked_groups > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A message blocks a partition of {{ $labels.queue }}; `queen group show` names both."
 
       - alert: QueenQueueSamplesMissing
         expr: queen_queue_samples_missing > 0

@@ -29,6 +29,7 @@ tests:
       - {series: 'queen_queue_lag', values: 200000x30}
       - {series: 'queen_queue_dead_letters', values: 1x30}
       - {series: 'queen_queue_stuck_groups', values: 1x30}
+      - {series: 'queen_queue_blocked_groups', values: 1x30}
       - {series: 'queen_queue_samples_missing', values: 1x30}
       - {series: 'queen_queue_fill_ratio', values: 0.95x30}
       - {series: 'queen_paused', values: 1x30}
@@ -42,7 +43,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: "{}", value: 31}]
+        exp_samples: [{labels: "{}", value: 32}]
 
   - name: an idle broker raises no alert
     interval: 1m
@@ -70,6 +71,7 @@ tests:
       - {series: 'queen_queue_lag', values: 0x30}
       - {series: 'queen_queue_dead_letters', values: 0x30}
       - {series: 'queen_queue_stuck_groups', values: 0x30}
+      - {series: 'queen_queue_blocked_groups', values: 0x30}
       - {series: 'queen_queue_samples_missing', values: 0x30}
       - {series: 'queen_queue_fill_ratio', values: 0x30}
       - {series: 'queen_paused', values: 0x30}

@@ -16,6 +16,10 @@ use crate::storage::Params;
 
 /// A group lags once a message has been available for this many times the stall time.
 const LAGGING_FACTOR: u32 = 5;
+/// With fewer pending messages, a stuck group is never critical.
+const CRITICAL_LAG_MIN: i64 = 5;
+/// The same, if the blocking message has had only one delivery, and so may be a long job.
+const FIRST_DELIVERY_CRITICAL_LAG_MIN: i64 = 10;
 
 /// Whether a consumer group keeps up. The first variant that applies is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
@@ -118,6 +122,15 @@ impl GroupStats {
             group.sampling = Some(sampling);
         }
         Ok(group)
+    }
+
+    /// Whether a stuck group has stopped as a whole, and not just in the partition of a bad message.
+    pub(super) fn has_stopped(&self, stall: Duration) -> bool {
+        let GroupTotals { lag, blocking, now_us, acked_us, .. } = self.totals;
+        let is_retried = blocking.is_some_and(|blocking| blocking.attempts > 1);
+        let lag_min = if is_retried { CRITICAL_LAG_MIN } else { FIRST_DELIVERY_CRITICAL_LAG_MIN };
+        // Dead letters count as acks, so the time alone would miss an outage once they begin.
+        lag >= lag_min && (self.is_failing || duration(now_us - acked_us) >= stall)
     }
 }
 

@@ -11,7 +11,7 @@ use uuid::Uuid;
 pub use super::progress::GroupState;
 use super::progress::{GroupSelector, GroupStats, Progress, duration};
 use super::store::{QueueSelector, QueueStats};
-use crate::query::{QueryConfig, QueryError, QueryResult, Worker};
+use crate::query::{QueryConfig, QueryContext, QueryError, QueryResult, Worker};
 use queen_postgres::DbError;
 use queen_types::{LogGroup, LogGroups, TenantId};
 
@@ -57,13 +57,13 @@ pub struct Backlog {
 #[derive(Debug, Default)]
 pub struct TenantSample {
     pub queues: Vec<(String, Backlog)>,
-    /// The worst groups: by state, and then by lag.
+    /// The worst groups: the critical ones first, then by state, and then by lag.
     pub groups: Vec<TroubledGroup>,
 }
 
 impl TenantSample {
     fn rank_groups(&mut self) {
-        self.groups.sort_by_key(|one| (one.state, Reverse(one.lag)));
+        self.groups.sort_by_key(|one| (!one.is_critical, one.state, Reverse(one.lag)));
         self.groups.truncate(TROUBLED_GROUPS_MAX);
     }
 }
@@ -84,6 +84,8 @@ pub struct TroubledGroup {
     pub queue: String,
     pub group: String,
     pub state: GroupState,
+    /// Whether it is stuck, and has stopped as a whole.
+    pub is_critical: bool,
     /// Messages that the group has not consumed.
     pub lag: u64,
     /// How long the group, or its stuck partition, has had work and has acked nothing.
@@ -92,22 +94,36 @@ pub struct TroubledGroup {
     pub oldest_age: Duration,
     /// Deliveries of the blocking message; 0 unless the group is stuck.
     pub attempts: u64,
+    /// The partition of that message; empty unless the group is stuck.
+    pub partition: String,
 }
 
 impl TroubledGroup {
     /// Returns `None` for a stable group.
-    fn of(group: &GroupStats, stall: Duration) -> Option<TroubledGroup> {
-        let Progress { state, no_progress } = Progress::of(group, stall);
+    fn load(
+        context: &mut QueryContext<'_>,
+        group: &GroupStats,
+    ) -> QueryResult<Option<TroubledGroup>> {
+        let Progress { state, no_progress } = Progress::of(group, context.stall());
         let blocking = group.totals.blocking.filter(|_| state == GroupState::Stuck);
-        (state != GroupState::Stable).then(|| TroubledGroup {
+        let mut partition = String::new();
+        if let Some(blocking) = blocking {
+            let sql = "SELECT name FROM queen.durable_partition WHERE id = $1";
+            if let Some(row) = context.query_statistics(sql, &[&blocking.partition_id])?.pop() {
+                partition = row.try_get("name")?;
+            }
+        }
+        Ok((state != GroupState::Stable).then(|| TroubledGroup {
             queue: group.queue.clone(),
             group: group.name.clone(),
             state,
+            is_critical: blocking.is_some() && group.has_stopped(context.stall()),
             lag: group.totals.lag.cast_unsigned(),
             no_progress,
             oldest_age: duration(group.totals.lag_us),
             attempts: blocking.map_or(0, |blocking| blocking.attempts.cast_unsigned()),
-        })
+            partition,
+        }))
     }
 }
 
@@ -116,7 +132,6 @@ impl TroubledGroup {
 pub struct DatabaseSampler {
     worker: Worker,
     log_groups: LogGroups,
-    stall: Duration,
     /// When each open transaction was first seen, by virtual transaction id.
     first_seen: HashMap<String, Instant>,
 }
@@ -130,7 +145,6 @@ impl DatabaseSampler {
         DatabaseSampler {
             worker: Worker::standalone(config),
             log_groups: LogGroups(config.engines.len()),
-            stall: config.stall,
             first_seen: HashMap::new(),
         }
     }
@@ -253,8 +267,13 @@ impl DatabaseSampler {
                 limit: PAGE_GROUPS as i64,
                 ..GroupSelector::default()
             };
-            let page = self.worker.execute(tenant, |context| selector.load(context))?;
-            sample.groups.extend(page.iter().filter_map(|one| TroubledGroup::of(one, self.stall)));
+            let page = self.worker.execute(tenant, |context| {
+                let page = selector.load(context)?;
+                for group in &page {
+                    sample.groups.extend(TroubledGroup::load(context, group)?);
+                }
+                Ok(page)
+            })?;
             sample.rank_groups();
             after = page.get(PAGE_GROUPS - 1).map(|last| (last.queue.clone(), last.name.clone()));
         }

@@ -70,9 +70,18 @@ impl DurableTenant {
         self.groups.get(queue).map_or(&[], Vec::as_slice)
     }
 
-    pub(super) fn stuck_groups(&self, queue: &str) -> u64 {
-        self.groups_of(queue).iter().filter(|group| group.state == GroupState::Stuck).count() as u64
+    pub(super) fn stuck_groups(&self, queue: &str) -> StuckGroups {
+        let stuck = self.groups_of(queue).iter().filter(|group| group.state == GroupState::Stuck);
+        let critical = stuck.clone().filter(|group| group.is_critical).count() as u64;
+        StuckGroups { all: stuck.count() as u64, critical }
     }
+}
+
+/// The numbers of groups in the state `Stuck`.
+#[derive(Clone, Copy, Debug, Default, derive_more::AddAssign)]
+pub(super) struct StuckGroups {
+    pub(super) all: u64,
+    pub(super) critical: u64,
 }
 
 /// The file system that holds one of [`Sources::directories`].
@@ -104,7 +113,7 @@ pub(super) struct QueueSeries {
     pub(super) traffic: QueueTraffic,
     /// The fraction of the limit at which pushes are rejected. `None` if they never are.
     pub(super) fill: Option<f64>,
-    pub(super) stuck_groups: u64,
+    pub(super) stuck_groups: StuckGroups,
     pub(super) is_only_from_users: bool,
 }
 
@@ -162,7 +171,7 @@ impl TopQueues {
         increase: QueueTraffic,
     ) {
         self.total.combine(&queue, increase);
-        let is_troubled = queue.stuck_groups + queue.traffic.topic.lost > 0
+        let is_troubled = queue.stuck_groups.all + queue.traffic.topic.lost > 0
             || queue.fill.is_some_and(|fill| fill >= FULL);
         let waiting = queue.backlog.lag + queue.backlog.dead_letters;
         let rank =

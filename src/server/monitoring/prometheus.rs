@@ -273,7 +273,10 @@ fn backlog(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
     let family = out.gauge("queen_queue_dead_letters", "Stored dead letters");
     add_queues(family, durable, naming, |queue| queue.backlog.dead_letters);
     let family = out.gauge("queen_queue_stuck_groups", "Consumer groups that make no progress");
-    add_queues(family, durable, naming, |queue| queue.stuck_groups);
+    add_queues(family, durable, naming, |queue| queue.stuck_groups.critical);
+    let family =
+        out.gauge("queen_queue_blocked_groups", "Consumer groups with a blocked partition");
+    add_queues(family, durable, naming, |queue| queue.stuck_groups.all);
     let family = out.gauge("queen_queue_fill_ratio", "Usage of the limit that rejects pushes");
     add_queues(family, &all, naming, |queue| Value::Ratio(queue.fill.unwrap_or(0.0)));
     let family = out.gauge("queen_queue_sample_age_seconds", "Age of the gauges of a large queue");

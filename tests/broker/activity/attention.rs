@@ -73,6 +73,68 @@ fn first_response_names_the_problems_worst_first() {
 }
 
 #[test]
+fn stuck_group_is_critical_only_while_it_completes_nothing() {
+    let fixture = start(&[("QUEEN_STALL_MS", "3600000")]);
+    let tenant = Tenant::on(&fixture.broker);
+    tenant.configure(json!({"retryLimit": 0, "leaseTime": 3_600}));
+    let push = |partition: &str| {
+        tenant.post("push", json!({"items": [{"queue": "q", "partition": partition}]})).expect(201);
+    };
+    let run = |partition: &str, status: &str| {
+        push(partition);
+        let message = tenant.pop(&format!("q/partition/{partition}"), "batch=1")[0].take();
+        let ack = json!({
+            "partitionId": message["partitionId"], "transactionId": message["transactionId"],
+            "status": status,
+        });
+        tenant.post("ack", ack).expect(200);
+    };
+    let backdate = |column: &str| {
+        let sql = format!("UPDATE queen.durable_cursor SET {column} = 1 WHERE {column} > 0");
+        fixture.database.execute(&sql);
+    };
+    let wait_for = |severity: &str, pending: u32| {
+        let is_expected = |item: &&Value| {
+            let pending = format!("; {pending} messages are pending");
+            item["severity"] == severity && item["cause"].as_str().unwrap().contains(&pending)
+        };
+        let find = |list: &Value| list["items"].as_array()?.iter().find(is_expected).cloned();
+        let list = poll(&tenant, "attention", |list| find(list).is_some());
+        eventually_within(WAIT_TIMEOUT, "the gauges agree with the list", || {
+            let metrics = fixture.broker.metrics();
+            let gauge = |name: &str| {
+                let mut series = metrics.lines().filter(|line| line.starts_with(name));
+                series.any(|line| line.ends_with(" 1"))
+            };
+            gauge("queen_queue_blocked_groups")
+                && gauge("queen_queue_stuck_groups") == (severity == "critical")
+        });
+        find(&list).unwrap()
+    };
+    run("bad", "retry");
+    tenant.pop("q/partition/bad", "batch=1");
+    backdate("delivered_us");
+    (0..3).for_each(|_| push("bad"));
+    wait_for("warning", 4);
+    push("bad");
+    wait_for("critical", 5);
+
+    run("good", "completed");
+    let item = wait_for("warning", 5);
+    assert!(item["cause"].as_str().unwrap().contains(r#"partition "bad""#), "{item}");
+    assert!(item["remedy"].as_str().unwrap().contains("queen group show"), "{item}");
+
+    // In an outage, each dead letter counts as an ack.
+    (0..20).for_each(|_| run("good", "failed"));
+    push("bad");
+    wait_for("critical", 6);
+    (0..10).for_each(|_| run("good", "completed"));
+    wait_for("warning", 6);
+    backdate("acked_us");
+    wait_for("critical", 6);
+}
+
+#[test]
 fn failing_jobs_are_reported_until_the_group_recovers() {
     // The group must not count as stuck.
     let cluster = start_cluster(Database::create(), &[("QUEEN_STALL_MS", "3600000")]);

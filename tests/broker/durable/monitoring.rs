@@ -63,10 +63,10 @@ fn use_durable_queue(client: &mut Client) {
     }
 }
 
-/// Fills a queue, has a push to it rejected, and lets the lease of its message expire, so that its group is stuck.
+/// Fills a queue, has a push to it rejected, and lets the lease of a message expire, so that its group is stuck.
 fn block_durable_queue(client: &mut Client) {
-    post(client, "configure", json!({"queue": "full", "options": {"maxSize": 1}}));
-    let push = json!({"items": [{"queue": "full", "payload": 1}]});
+    post(client, "configure", json!({"queue": "full", "options": {"maxSize": 10}}));
+    let push = json!({"items": vec![json!({"queue": "full", "payload": 1}); 10]});
     post(client, "push", push.clone());
     client.post("/api/v1/push", &push).expect(429);
     client.get("/api/v1/pop/queue/full?leaseSeconds=1").expect(200);

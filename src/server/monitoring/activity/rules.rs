@@ -38,7 +38,7 @@ pub(super) struct Finding<'a> {
 enum Problem<'a> {
     Service(ServiceProblem),
     LostMessages { per_second: u64 },
-    Stuck { lag: u64, duration: Duration, attempts: u64 },
+    Stuck(&'a TroubledGroup),
     Failing { lag: u64 },
     Full { fill: f64, messages: u64, rejected: u64, largest: Option<&'a PartitionBacklog> },
     Rejected { messages: u64, has_consumers: bool },
@@ -119,10 +119,10 @@ pub(super) fn findings<'a>(
     findings
 }
 
-fn group_problem(group: &TroubledGroup, stall: Duration) -> Option<Problem<'static>> {
-    let TroubledGroup { lag, no_progress: duration, attempts, .. } = *group;
+fn group_problem(group: &TroubledGroup, stall: Duration) -> Option<Problem<'_>> {
+    let TroubledGroup { lag, no_progress: duration, .. } = *group;
     match group.state {
-        GroupState::Stuck => Some(Problem::Stuck { lag, duration, attempts }),
+        GroupState::Stuck => Some(Problem::Stuck(group)),
         GroupState::Failing => Some(Problem::Failing { lag }),
         GroupState::Lagging => Some(Problem::Lagging { lag, age: group.oldest_age }),
         GroupState::Idle => Problem::no_consumers(lag, duration, stall),
@@ -191,11 +191,8 @@ impl Finding<'_> {
         let (severity, kind, size) = match self.problem {
             Problem::Service(problem) => return problem.rank(),
             Problem::LostMessages { per_second } => (Warning, Kind::LostMessages, per_second),
-            // This may be a long job, and it holds up few messages.
-            Problem::Stuck { lag, attempts: ..=1, .. } if lag < SMALL_BACKLOG => {
-                (Warning, Kind::StuckGroup, lag)
-            }
-            Problem::Stuck { lag, .. } => (Critical, Kind::StuckGroup, lag),
+            Problem::Stuck(group) if group.is_critical => (Critical, Kind::StuckGroup, group.lag),
+            Problem::Stuck(group) => (Warning, Kind::StuckGroup, group.lag),
             Problem::Failing { lag } => (Warning, Kind::FailingGroup, lag),
             Problem::Full { fill, messages, rejected, .. } if rejected > 0 || fill >= 1.0 => {
                 (Critical, Kind::FullQueue, messages + rejected)
@@ -237,12 +234,7 @@ impl Finding<'_> {
                     counted(per_second, "message")
                 )
             }
-            Problem::Stuck { lag, duration, attempts } => {
-                let retries = format!(" The blocking message was delivered {attempts} times.");
-                let retries = if attempts > 1 { &retries[..] } else { "" };
-                let duration = rounded(duration);
-                format!("{group} has made no progress for {duration}; {}.{retries}", pending(lag))
-            }
+            Problem::Stuck(stuck) => stuck_cause(&group, stuck),
             Problem::Failing { lag } => {
                 format!("{group} has failed most of its recent jobs; {}.", pending(lag))
             }
@@ -292,12 +284,13 @@ impl Finding<'_> {
                 "Make the slow subscribers faster, or publish less. A higher maxLength, maxBytes or TTL \
                  helps only with bursts."
             }
-            Problem::Stuck { attempts: ..=1, .. } => {
-                "Inspect the blocking message and its worker. If jobs take this long, raise \
-                 the lease time."
+            Problem::Stuck(TroubledGroup { attempts: ..=1, .. }) => {
+                "Inspect the blocking message with `queen group show`, and its worker. If jobs \
+                 take this long, raise the lease time."
             }
-            Problem::Stuck { .. } => {
-                "Inspect the blocking message, then fix the worker or seek past it."
+            Problem::Stuck(_) => {
+                "Inspect the blocking message with `queen group show`, then fix the worker or \
+                 seek past it."
             }
             Problem::Failing { .. } => {
                 "Read the queue's last error, then fix the worker or its dependency."
@@ -328,6 +321,20 @@ impl Finding<'_> {
                 "Start a consumer, or purge the queue if it is no longer used."
             }
         }
+    }
+}
+
+fn stuck_cause(subject: &str, group: &TroubledGroup) -> String {
+    let TroubledGroup { partition, attempts, .. } = group;
+    let (duration, pending) = (rounded(group.no_progress), pending(group.lag));
+    let cause = if group.is_critical {
+        format!("{subject} has made no progress for {duration}; {pending}.")
+    } else {
+        format!("{subject} has been blocked in partition {partition:?} for {duration}; {pending}.")
+    };
+    match attempts {
+        ..=1 => cause,
+        _ => format!("{cause} The blocking message was delivered {attempts} times."),
     }
 }
 

@@ -195,7 +195,7 @@ impl Pass<'_> {
                 traffic: queue.traffic,
                 fill: queue.rejecting_fill,
                 is_only_from_users: queue.is_only_from_users,
-                stuck_groups: durable.map_or(0, |durable| durable.stuck_groups(&queue.name)),
+                stuck_groups: durable.map(|it| it.stuck_groups(&queue.name)).unwrap_or_default(),
             };
             self.series[class as usize].add(tenant, series_name(&queue), series, increase);
             if self.snapshot.viewed_since.is_none() {

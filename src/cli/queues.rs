@@ -202,7 +202,7 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
         ]);
     }
     output::fields(fields)?;
-    print_options(&queue["options"])
+    print_options(&queue, "options")
 }
 
 pub(super) fn configure(client: &Client, name: &str, options: Value) -> CliResult {
@@ -213,17 +213,23 @@ pub(super) fn configure(client: &Client, name: &str, options: Value) -> CliResul
     if client.options.json {
         return Ok(());
     }
-    let pointer = if client.options.ephemeral { "/effective" } else { "/options" };
-    print_options(&json::decode::<Value>(&response, pointer).unwrap_or_default())
+    let field = if client.options.ephemeral { "effective" } else { "options" };
+    print_options(&serde_json::from_str(response.get())?, field)
 }
 
 /// Prints the options that are in effect, under the names that `queue configure` takes.
-fn print_options(options: &Value) -> CliResult {
-    let options = options.as_object().into_iter().flatten();
+fn print_options(response: &Value, field: &str) -> CliResult {
+    let is_unset = |name: &str| elements(&response["unsetOptions"]).contains(&json!(name));
+    let describe = |name: &str, value| match name {
+        "retryLimit" if is_unset(name) => format!("unset: 20 with `work`, otherwise {value}"),
+        "retryDelay" if is_unset(name) => "unset: grows with each retry, up to 60000".to_owned(),
+        _ => value,
+    };
+    let options = response[field].as_object().into_iter().flatten();
     let rows = options
         .filter(|(name, _)| !INERT_OPTIONS.contains(&name.as_str()))
         .filter(|(_, value)| !value.is_null() && value.as_str() != Some(""))
-        .map(|(name, value)| vec![name.clone(), text(value)]);
+        .map(|(name, value)| vec![name.clone(), describe(name, text(value))]);
     output::line(format!("\n{}", output::table(&["OPTION", "VALUE"], rows)))
 }
 

@@ -303,6 +303,7 @@ fn encodes_configure_response() {
             "namespace": "n",
             "task": "t",
             "storage": "segments",
+            "unsetOptions": ["retryLimit", "retryDelay"],
             "options": {
                 "leaseTime": 300,
                 "retryLimit": 3,

@@ -192,11 +192,14 @@ impl QueueOptions {
         QueueOptions { lease_s: IMPLICIT_LEASE_S, ..QueueOptions::default() }
     }
 
-    /// The retry limit that `configure` or a policy has set, or else the consumer's `default`, or
-    /// else the broker's.
+    /// The retry limit that `configure` or a policy has set.
+    pub(crate) fn configured_retry_limit(&self) -> Option<u32> {
+        OwnOptions::of(self).retry_limit.or(self.policy_defaults.retry_limit)
+    }
+
+    /// The configured retry limit, or else the consumer's `default`, or else the broker's.
     pub(crate) fn retry_limit_or(&self, default: Option<u32>) -> u32 {
-        let configured = OwnOptions::of(self).retry_limit.or(self.policy_defaults.retry_limit);
-        configured.or(default).unwrap_or(self.retry_limit)
+        self.configured_retry_limit().or(default).unwrap_or(self.retry_limit)
     }
 
     /// The definition that [`QueueOptions::set_policy`] last applied.

@@ -26,12 +26,12 @@ const DURABLE_FIELDS = {
     count("retryLimit", "Retries after a failure", {
       empty: "Default: 3 or 20",
       max: 1_000_000,
-      hint: "An unset limit is reported as 3, but queen-rpc workers then retry 20 times.",
+      hint: "If unset, queen-rpc workers retry 20 times, and other consumers 3 times.",
     }),
     milliseconds("retryDelay", "Pause after a failure", {
-      empty: "Growing, or 1 s",
+      empty: "Growing",
       max: MILLISECONDS.days,
-      hint: "An unset pause grows with each retry, and is reported as 1 s. Enter 0 for none.",
+      hint: "An unset pause grows with each retry. Enter 0 for none.",
     }),
     count("maxDeliveries", "Maximum deliveries", {
       empty: "Unlimited",
@@ -119,13 +119,13 @@ const EPHEMERAL_FIELDS = {
 const expiryAction = ({ onExpired, expiredQueue }) => ({ onExpired, ...(onExpired === "forward" && { expiredQueue }) });
 
 async function loadDurable(queue) {
-  const { options, namespace, task } = await get(url`resources/queues/${queue}?limit=1`);
+  const { options, unsetOptions = [], namespace, task } = await get(url`resources/queues/${queue}?limit=1`);
   const retentions = [options.retentionSeconds, options.completedRetentionSeconds].filter(Boolean);
   const zeroIsOff = ["maxSize", "maxDeliveries", "delayedProcessing", "windowBuffer", "minPopWaitTime"];
   const values = {
     ...options,
     ...Object.fromEntries(zeroIsOff.map((name) => [name, options[name] || null])),
-    retryDelay: options.retryDelay === 1000 ? null : options.retryDelay,
+    ...Object.fromEntries(unsetOptions.map((name) => [name, null])),
     retentionSeconds: options.retentionEnabled && retentions.length ? Math.min(...retentions) : null,
     deadLetterQueue: String(options.deadLetterQueue || options.dlqAfterMaxRetries),
     encryptionEnabled: String(options.encryptionEnabled),

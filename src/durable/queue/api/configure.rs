@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::{OptionsView, validate};
+use super::{OptionsView, unset_options, validate};
 use crate::types::{Command, Configure, Configured, OnExpired, OptionChange, OptionChanges};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::ttl::{DurationField, QUEUE_EXPIRES, TTL};
@@ -378,6 +378,8 @@ struct ConfigureResponse<'a> {
     task: &'a str,
     storage: &'static str,
     options: EffectiveOptions<'a>,
+    /// Names `retryLimit` and `retryDelay` while they are unset, and so have only nominal values.
+    unset_options: Vec<&'static str>,
     /// Set if encryption has no effect. `warnings` repeats it.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<&'static str>,
@@ -411,6 +413,7 @@ pub(crate) fn response(configured: &Configured) -> JsonResponse {
             namespace,
             task,
         },
+        unset_options: unset_options(&configured.options),
         warning,
         warnings: configured.warnings.iter().map(String::as_str).chain(warning).collect(),
     })

@@ -79,3 +79,11 @@ impl From<&QueueOptions> for OptionsView {
         }
     }
 }
+
+/// The options that neither `configure` nor a policy has set, and whose value in an [`OptionsView`]
+/// is only nominal: a consumer can choose the retry limit, and the delay grows with each retry.
+pub(crate) fn unset_options(options: &QueueOptions) -> Vec<&'static str> {
+    let limit = options.configured_retry_limit().is_none().then_some("retryLimit");
+    let delay = options.retry_delay_ms.is_none().then_some("retryDelay");
+    limit.into_iter().chain(delay).collect()
+}

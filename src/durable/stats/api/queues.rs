@@ -9,7 +9,7 @@ use crate::query::api::{
 };
 use crate::query::totals::QueueTotals;
 use crate::query::{self, Query, QueryContext, QueryError, QueryResult};
-use crate::queue::api::OptionsView;
+use crate::queue::api::{OptionsView, unset_options};
 use crate::stats::large::{Sampling, ranked_partitions};
 use crate::stats::store::{MessageCounts, PARTITIONS_MAX, QueueSelector, QueueStats, ROWS_MAX};
 use crate::storage::TenantUsage;
@@ -222,14 +222,17 @@ fn load_partitions(
 }
 
 #[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 struct QueueDetail<'a> {
     #[serde(flatten)]
     fields: QueueFields<'a>,
     #[serde(flatten)]
     page: PartitionPage,
     options: OptionsView,
+    /// Names `retryLimit` and `retryDelay` while they are unset, and so have only nominal values.
+    unset_options: Vec<&'static str>,
     /// The last error that a consumer reported to this leader. Needs the permission to consume.
-    #[serde(rename = "lastError", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     last_error: Option<ConsumerErrorView<'a>>,
 }
 
@@ -251,7 +254,8 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         });
         let fields = QueueSummary::from(stats).fields;
         let options = OptionsView::from(&stats.options);
-        Ok(JsonResponse::ok(&QueueDetail { fields, page, options, last_error }))
+        let unset_options = unset_options(&stats.options);
+        Ok(JsonResponse::ok(&QueueDetail { fields, page, options, unset_options, last_error }))
     })
 }
 

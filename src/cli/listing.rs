@@ -106,8 +106,11 @@ impl Listing {
         let mut columns = self.layout.columns.to_vec();
         loop {
             let rows = self.rows()[..shown].iter().map(|row| {
-                let mut cells = Vec::from_iter(columns.iter().map(|(_, pointer, format)| {
-                    format(row.pointer(pointer).unwrap_or(&Value::Null))
+                let mut cells = Vec::from_iter(columns.iter().map(|(heading, pointer, format)| {
+                    let uncounted =
+                        output::uncounted_cell(heading).filter(|_| row["partial"] == true);
+                    uncounted
+                        .unwrap_or_else(|| format(row.pointer(pointer).unwrap_or(&Value::Null)))
                 }));
                 cells[0] = shorten(&cells[0], width / 3);
                 cells

@@ -19,6 +19,8 @@ use queen_types::limits::NAME_BYTES_MAX;
 
 const CELL_CHARS_MAX: usize = 80;
 const MISSING: &str = "-";
+/// Replaces a figure of a response that has `partial`, which would be too low.
+pub(super) const NOT_COUNTED: &str = "not counted yet";
 
 /// A heading, and the JSON pointer of the value in each row.
 pub(super) type Column = (&'static str, &'static str);
@@ -60,26 +62,43 @@ pub(super) fn printable(text: &str) -> String {
     text.replace(affects_layout, " ")
 }
 
+/// The cell of a row that has `partial`, if the column depends on the queue's partitions.
+pub(super) fn uncounted_cell(heading: &str) -> Option<String> {
+    match heading {
+        "STATE" | "PENDING" => Some(NOT_COUNTED.to_owned()),
+        "PARTITIONS" | "LEASED" | "LEASES" | "STORED" | "FILL" | "OLDEST PENDING (S)"
+        | "NO PROGRESS (S)" => Some(MISSING.to_owned()),
+        _ => None,
+    }
+}
+
 /// Prints rows as JSON lines when they are added, or as one table at the end.
 pub(super) struct Rows<'a> {
     columns: &'a [Column],
     /// `None` with `--json`.
     table: Option<Table>,
+    /// The age of the oldest sample that a row shows.
+    sample_age_s: Option<u32>,
 }
 
 impl<'a> Rows<'a> {
     pub(super) fn new(options: &Options, columns: &'a [Column]) -> Rows<'a> {
         let mut table = Table::new();
         table.load_style(presets::NOTHING).set_header(columns.iter().map(|(heading, _)| heading));
-        Rows { columns, table: (!options.json).then_some(table) }
+        Rows { columns, table: (!options.json).then_some(table), sample_age_s: None }
     }
 
     /// Adds the elements of a JSON array, and returns their number.
     pub(super) fn add(&mut self, array: &RawValue) -> CliResult<usize> {
         let rows: Vec<&RawValue> = serde_json::from_str(array.get())?;
         for row in &rows {
+            let is_partial = json::decode(row, "/partial") == Some(true);
+            if !is_partial {
+                self.sample_age_s = self.sample_age_s.max(json::decode(row, "/statsAge"));
+            }
             let cells = self.columns.iter().map(|&(heading, pointer)| {
-                let text = cell(json::at(row, pointer));
+                let uncounted = uncounted_cell(heading).filter(|_| is_partial);
+                let text = uncounted.unwrap_or_else(|| cell(json::at(row, pointer)));
                 if heading == "GROUP" { group_label(text) } else { text }
             });
             match &mut self.table {
@@ -91,7 +110,12 @@ impl<'a> Rows<'a> {
     }
 
     pub(super) fn finish(self) -> CliResult {
-        self.table.map_or(Ok(()), |table| line(table.trim_fmt()))
+        let Some(table) = self.table else { return Ok(()) };
+        line(table.trim_fmt())?;
+        if let Some(age_s) = self.sample_age_s {
+            warn(format!("the counts of queues with many partitions are up to {age_s} s old"));
+        }
+        Ok(())
     }
 }
 

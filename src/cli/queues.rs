@@ -11,7 +11,7 @@ use super::activity::{self, ROWS_MAX, Selection, Sort};
 use super::client::{Client, escape};
 use super::json::{self, Json, elements};
 use super::listing::{Listing, decimal, percent};
-use super::output::{self, Column, confirm, count, text};
+use super::output::{self, Column, NOT_COUNTED, confirm, count, text};
 
 const DEFAULT_LIMIT: u16 = 50;
 /// Durable options that are stored for the SDKs, and have no effect.
@@ -156,6 +156,7 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
     }
     let queue: Value = serde_json::from_str(response.get())?;
     let at = |pointer: &str| text(queue.pointer(pointer).unwrap_or(&Value::Null));
+    let counted = |text| if queue["partial"] == true { NOT_COUNTED.to_owned() } else { text };
     let mut fields = vec![("Queue", format!("{name} ({})", activity::class(client)))];
     if client.options.ephemeral {
         let dropped = ["bounds", "ttl", "retry", "abandoned"]
@@ -175,17 +176,17 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
             ("Created", at("/createdAt")),
             ("Namespace", at("/namespace")),
             ("Task", at("/task")),
-            ("Pending messages", at("/totals/pending")),
-            ("Leased messages", at("/totals/processing")),
-            ("Stored messages", at("/totals/total")),
+            ("Pending messages", counted(at("/totals/pending"))),
+            ("Leased messages", counted(at("/totals/processing"))),
+            ("Stored messages", counted(at("/totals/total"))),
             ("Dead letters", at("/totals/deadLetter")),
-            ("Bytes", at("/retainedBytes")),
+            ("Bytes", counted(at("/retainedBytes"))),
             ("Expired", format!("{dead} dead-lettered, {forwarded} forwarded, {dropped} dropped")),
         ]);
     }
     let traffic = activity::queue(client, name);
     fields.extend([
-        ("Partitions", partition_count(client, name, &queue)?),
+        ("Partitions", counted(partition_count(client, name, &queue)?)),
         ("Waiting pops", at("/waiting")),
         ("Consumers", text(&traffic["consumers"])),
         ("Fill", percent(&traffic["fill"])),
@@ -258,16 +259,18 @@ pub(super) fn show_group(client: &Client, queue: &str, group: &str) -> CliResult
     }
     let at = |pointer: &str| output::cell(json::at(&response, pointer));
     let time = |pointer: &str| json::decode(&response, pointer).map(output::seconds);
-    output::fields([
-        ("Group", output::group_label(group.to_owned())),
-        ("Queue", queue.to_owned()),
+    let names = [("Group", output::group_label(group.to_owned())), ("Queue", queue.to_owned())];
+    if json::decode(&response, "/partial") == Some(true) {
+        return output::fields(names.into_iter().chain([("State", NOT_COUNTED.to_owned())]));
+    }
+    output::fields(names.into_iter().chain([
         ("State", at("/state")),
         ("Pending messages", at("/totalLag")),
         ("Oldest pending message", time("/maxTimeLag").unwrap_or_default()),
         ("No progress for", time("/noProgressSeconds").unwrap_or_default()),
         ("Last ack", json::decode(&response, "/lastAckAt").unwrap_or("none".to_owned())),
         ("Leases", at("/members")),
-    ])?;
+    ]))?;
     if json::members(json::at(&response, "/blocking")).is_none() {
         return Ok(());
     }

@@ -30,6 +30,9 @@ const CACHED_PARTITIONS_MIN: i64 = 2_000;
 /// A query that has run for this long does not start to wait for a sample.
 const SAMPLE_WAITS_MAX: Duration = Duration::from_secs(1);
 
+/// Ten queues with the libraries' 16,384 partitions and one group each fit into this.
+const EXACT_COST_MAX: i64 = 500_000;
+
 /// Gives a running query access to the database, its tenant and the payload cipher.
 pub struct QueryContext<'a> {
     pub(super) tenant: TenantId,
@@ -144,6 +147,12 @@ impl QueryContext<'_> {
     ) -> QueryResult<Vec<Row>> {
         self.is_statistics = true;
         self.query(sql, params)
+    }
+
+    /// The total cost of the queues that one statement examines; see `queen.sampled_queues`. Only a
+    /// client's query has a limit, because samples would repeat the work of monitoring more often.
+    pub(crate) fn exact_cost_max(&self) -> Option<i64> {
+        self.has_client.then_some(EXACT_COST_MAX)
     }
 
     /// Returns the sample of a large queue of the tenant. A client may wait briefly for the first.

@@ -1,5 +1,5 @@
 //! The latest figures of the *large* queues, which have too many partitions to examine during a
-//! request; see `queen.is_large_queue`.
+//! request, by themselves or together with the others that it lists; see `queen.sampled_queues`.
 //!
 //! A query that meets such a queue asks for its sample here. `stats::large` then samples the queue
 //! repeatedly, until no query has asked for [`DEMAND_TIMEOUT`].

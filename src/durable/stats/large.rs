@@ -29,7 +29,7 @@ const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(120);
 
-/// Present if the figures come from a sample, because the queue has many partitions.
+/// Present if the figures come from a sample, because the queue or the listing has many partitions.
 #[derive(Clone, Copy, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Sampling {

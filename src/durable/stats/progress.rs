@@ -73,6 +73,7 @@ impl GroupSelector<'_> {
             &self.after.0,
             &self.after.1,
             &partition_ids,
+            &context.exact_cost_max(),
         ];
         match partition_ids {
             Some(_) => context.query_statistics(sql, params).map(Arc::from),

@@ -126,6 +126,7 @@ impl QueueSelector<'_> {
             &PARTITIONS_MAX,
             &ROWS_MAX,
             &partition_ids,
+            &context.exact_cost_max(),
         ];
         match partition_ids {
             Some(_) => context.query_statistics(sql, params).map(Arc::from),

@@ -40,6 +40,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/now_us.sql"),
     include_str!("functions/retention_age_us.sql"),
     include_str!("functions/rewind_time.sql"),
+    include_str!("functions/sampled_queues.sql"),
     include_str!("functions/sweep_leftovers.sql"),
     include_str!("functions/unix_us.sql"),
 );
@@ -67,6 +68,7 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/oldest_release.sql") },
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/broker_exclusion.sql") },
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/expired_leases.sql") },
+    Migration { oldest_release: "0.5.0", sql: include_str!("migrations/sampled_queues.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

@@ -4,7 +4,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { get, url, usePolling, withQuery } from "./api.js";
 import { Charts, chartDuration, rateChart } from "./chart.js";
-import { Pending, duration } from "./components.js";
+import { Pending, duration, ifCounted } from "./components.js";
 
 const PAGE_ROWS = 50;
 const BUSIEST_ROWS = 5;
@@ -48,16 +48,16 @@ export const Unreachable = ({ brokers }) =>
 /** `sort` is the order that a click on the heading selects, and `only` the class that has the value. */
 const COLUMNS = [
   // The row of the inboxes has only `depth`, which equals `lag` in ephemeral queues.
-  { heading: "Pending", sort: "lag", cell: (row) => number(row.lag ?? row.depth) },
+  { heading: "Pending", sort: "lag", cell: (row) => ifCounted(row, number(row.lag ?? row.depth)) },
   { heading: "Pushed/s", sort: "rate", cell: (row) => number(row.pushedPerSecond) },
   { heading: "Popped/s", sort: "rate", cell: (row) => number(row.poppedPerSecond) },
   { heading: "Rejected/s", cell: (row) => number(row.rejectedPerSecond, "bad") },
   { heading: "Dropped/s", cell: (row) => number(row.droppedPerSecond, "warning") },
   { heading: "Consumers", sort: "consumers", cell: (row) => number(row.consumers) },
   { heading: "Dead letters", sort: "deadLetters", only: "durable", cell: (row) => number(row.deadLetters, "bad") },
-  { heading: "Stored", sort: "depth", only: "durable", cell: (row) => number(row.depth) },
+  { heading: "Stored", sort: "depth", only: "durable", cell: (row) => ifCounted(row, number(row.depth)) },
   { heading: "Mean wait", only: "ephemeral", cell: (row) => duration(row.waitMs) },
-  { heading: "Fill", sort: "fill", cell: (row) => row.queue && html`<${Fill} ...${row} />` },
+  { heading: "Fill", sort: "fill", cell: (row) => row.queue && !row.partial && html`<${Fill} ...${row} />` },
 ];
 
 /** Without `section`, the table shows both classes. */
@@ -141,7 +141,7 @@ export const loadActivity = async (section, queue) => (await loadQueues({ class:
 export function activityStats(row) {
   if (!row) return {};
   return {
-    ...(row.fill != null && { Fill: html`<${Fill} ...${row} />` }),
+    ...(row.fill != null && !row.partial && { Fill: html`<${Fill} ...${row} />` }),
     Consumers: row.consumers,
     "Pushed/s": rounded(row.pushedPerSecond),
     "Popped/s": rounded(row.poppedPerSecond),

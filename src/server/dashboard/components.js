@@ -19,6 +19,9 @@ const cell = (value) =>
 export const groupLabel = (name) => (name === "__QUEUE_MODE__" ? "(default)" : name);
 export const groupName = (label) => (label === "(default)" ? "__QUEUE_MODE__" : label);
 
+/** Hides a figure of a row that has `partial`, which would be too low. */
+export const ifCounted = (row, value) => (row.partial ? html`<span class="muted">not counted yet</span>` : value);
+
 export const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 
 /** The warnings of a response, or of the items of a push response. */

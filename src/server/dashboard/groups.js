@@ -2,7 +2,7 @@
 
 import { html } from "./vendor/preact.js";
 import { call, get, url, usePolling, withQuery } from "./api.js";
-import { Action, Header, Listing, Payload, Pending, Stats, ago, duration, groupLabel, time } from "./components.js";
+import { Action, Header, Listing, Payload, Pending, Stats, ago, duration, groupLabel, ifCounted, time } from "./components.js";
 
 /** Worst first. */
 const STATES = {
@@ -23,11 +23,13 @@ const STATES = {
 };
 
 const state = (row) =>
-  html`<span class="badge ${STATES[row.state]?.tone}" title=${STATES[row.state]?.meaning}>${row.state}</span>`;
+  ifCounted(row, html`<span class="badge ${STATES[row.state]?.tone}" title=${STATES[row.state]?.meaning}>${row.state}</span>`);
+/** Null until the queue has been counted. */
+const figure = (row, field) => (row.partial ? null : row[field]);
 const rank = (row) => Object.keys(STATES).indexOf(row.state);
 const worstFirst = (rows) => rows.sort((a, b) => rank(a) - rank(b) || b.totalLag - a.totalLag);
 const queueLink = (row) => html`<a href=${url`#/durable/${row.queueName}/Groups`}>${row.queueName}</a>`;
-const whileLagging = (row, seconds) => (row.totalLag > 0 ? (seconds ? duration(seconds * 1000) : "< 1 s") : null);
+const whileLagging = (row, seconds) => (figure(row, "totalLag") > 0 ? (seconds ? duration(seconds * 1000) : "< 1 s") : null);
 
 function Seek({ queueName, name }) {
   const run = ({ position, at }) => {
@@ -70,11 +72,12 @@ export const Groups = ({ queue }) => html`<${Listing} byOffset
     Group: (row) => html`<a href=${url`#/groups/${row.name}/${row.queueName}`}>${groupLabel(row.name)}</a>`,
     ...(!queue && { Queue: queueLink }),
     State: state,
-    Pending: "totalLag",
-    Leases: "members",
+    Pending: (row) => figure(row, "totalLag"),
+    Leases: (row) => figure(row, "members"),
     "Oldest pending": (row) => whileLagging(row, row.maxTimeLag),
     "Last ack": (row) => time(row.lastAckAt),
   }}
+  numeric=${["Pending", "Leases"]}
   actions=${(row) => html`<${Seek} ...${row} /><${Delete} ...${row} />`}
   empty="No consumer groups. A group is created by its first pop." />`;
 
@@ -99,14 +102,14 @@ export function Group({ name, tab: queue }) {
   if (!data) return html`<${Header} title=${groupLabel(name)} /><${Pending} error=${error} />`;
   const stats = {
     State: state(data),
-    Pending: data.totalLag,
+    Pending: figure(data, "totalLag"),
     "Oldest pending": whileLagging(data, data.maxTimeLag),
     "No progress for": whileLagging(data, data.noProgressSeconds),
     "Last ack": ago(data.lastAckAt),
-    Leases: data.members,
+    Leases: figure(data, "members"),
   };
   return html`<${Header} title=${html`${groupLabel(name)} <span class="muted">on</span> ${queueLink(data)}`}><${Seek} ...${data} /><${Delete} ...${data} /><//>
     <${Stats} values=${stats} />
-    <p class="card">${STATES[data.state]?.meaning}</p>
+    ${!data.partial && html`<p class="card">${STATES[data.state]?.meaning}</p>`}
     <section class="stack">${data.blocking && html`<${Blocking} group=${data} />`}</section>`;
 }

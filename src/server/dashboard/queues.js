@@ -3,7 +3,7 @@
 import { html } from "./vendor/preact.js";
 import { History, QueueList, activityStats, loadActivity } from "./activity.js";
 import { call, get, parseJson, url, usePolling, withQuery } from "./api.js";
-import { Action, Header, Links, Listing, Pending, Stats, ago, groupLabel, time, useSearch } from "./components.js";
+import { Action, Header, Links, Listing, Pending, Stats, ago, groupLabel, ifCounted, time, useSearch } from "./components.js";
 import { DeadLetters, Messages, Timers } from "./data.js";
 import { Groups } from "./groups.js";
 import { Configure, Purge } from "./options.js";
@@ -24,10 +24,10 @@ const CLASSES = {
     title: "Durable queues",
     async load(queue) {
       const row = await get(url`resources/queues/${queue}?limit=1`);
-      const counts = Object.entries(countColumns("totals")).map(([name, read]) => [name, read(row)]);
+      const counts = Object.entries(countColumns("totals")).map(([name, read]) => [name, ifCounted(row, read(row))]);
       return {
         ...Object.fromEntries(counts),
-        Bytes: row.retainedBytes,
+        Bytes: ifCounted(row, row.retainedBytes),
         ...(row.statsAge !== undefined && { "Age of counts (s)": row.statsAge }),
         lastError: row.lastError,
       };

@@ -6,10 +6,10 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use serde_json::{Value, json};
 
 use super::cli::{Shell, on_database};
-use crate::durable::fixture::wait_until_connected;
+use crate::durable::fixture::{WAIT_TIMEOUT, wait_until_connected};
 use crate::support::session::calls::{ERROR, Frame};
 use crate::support::token::SECRET;
-use crate::support::{Broker, BrokerBuilder, Database, Session, eventually};
+use crate::support::{Broker, BrokerBuilder, Database, Session, eventually, eventually_within};
 
 /// Repeats a command until its output contains `expected`, and returns that output.
 fn wait_for(shell: &Shell, line: &str, expected: &str) -> String {
@@ -111,6 +111,80 @@ fn partitions_beyond_the_first_page_are_counted() {
     eventually("all partitions are counted", || {
         let text = shell.run(&[("queue show q", 0, "")]);
         text.lines().any(|line| line.split_whitespace().eq(["Partitions", "1001"]))
+    });
+}
+
+#[test]
+fn unset_retry_options_are_shown_as_such() {
+    let database = Database::create();
+    let broker = on_database(&database).start();
+    wait_until_connected(&broker);
+    let shell = Shell::at(&broker);
+    shell.run(&[
+        ("queue configure q leaseTime=9", 0, "unset: grows with each retry"),
+        ("queue show q", 0, "unset: 20 with `work`, otherwise 3"),
+        ("queue show q --json", 0, r#""retryLimit":3"#),
+        ("queue configure q retryLimit=3 retryDelay=1000", 0, ""),
+    ]);
+    assert!(!shell.run(&[("queue show q", 0, "retryLimit")]).contains("unset"));
+}
+
+/// Gives each queue 1,900 partitions with a copy of its message, and 50 groups. It is then just
+/// small enough to be counted during a request, and five such queues fit into one listing.
+const ENLARGE_QUEUES: &str = "
+    WITH copies AS (
+      SELECT part.id * 1000000 + n AS new_id, n, part.queue_id, segment.*
+      FROM queen.durable_segment AS segment, queen.durable_partition AS part, generate_series(2, 1900) AS n
+      WHERE part.id = segment.partition_id
+    ), partitions AS (
+      INSERT INTO queen.durable_partition (id, queue_id, name, created_us)
+      SELECT new_id, queue_id, 'p' || n, created_us FROM copies
+    )
+    INSERT INTO queen.durable_segment SELECT new_id, 0, created_us, count, hashes, payload FROM copies;
+    INSERT INTO queen.durable_group (id, tenant, queue, name, mode, created_us)
+    SELECT id * 1000000 + n, tenant, name, 'g' || n, 'all', created_us
+    FROM queen.durable_queue, generate_series(1, 50) AS n";
+
+#[test]
+#[ignore = "slow"]
+fn listings_sample_the_queues_that_they_have_no_time_to_count() {
+    let database = Database::create();
+    let broker = on_database(&database).set("QUEEN_STALL_MS", 3_600_000).start();
+    wait_until_connected(&broker);
+    let (shell, mut client) = (Shell::at(&broker), broker.plain_client());
+    client.set_read_timeout(WAIT_TIMEOUT);
+    for number in 1..=6 {
+        shell.run(&[(&format!("push q{number} 1"), 0, "")]);
+    }
+    database.execute(ENLARGE_QUEUES);
+    shell.run(&[("push small 1", 0, "")]);
+    // No sample can be taken, because the statement that lists a queue's partitions now fails.
+    let rename = "ALTER TABLE queen.durable_partition RENAME";
+    database.execute(&format!("{rename} name TO hidden"));
+
+    let row = |table: &str, start: &str| {
+        let rows = table.lines().map(|row| Vec::from_iter(row.split_whitespace()).join(" "));
+        rows.into_iter().find(|row| row.starts_with(start)).expect(start)
+    };
+    let queues = shell.run(&[("queue list", 0, "")]);
+    for start in ["q1 1900 1900 0", "q5 1900 1900 0", "q6 - not counted yet -", "small 1 1 0"] {
+        row(&queues, start);
+    }
+    let groups = shell.run(&[("group list", 0, "")]);
+    row(&groups, "q5 g1 Stable 1900");
+    row(&groups, "q6 g1 not counted yet not counted yet - - -");
+    assert_eq!(client.get("/api/v1/resources/overview").expect(200)["partial"], true);
+    shell.run(&[("group list q6", 0, "1900"), ("queue list q6", 0, "1900")]);
+    eventually_within(WAIT_TIMEOUT * 5, "monitoring counts the queue itself", || {
+        broker.metrics().contains(r#"queen_queue_lag{class="durable",queue="q6"} 1900"#)
+    });
+
+    database.execute(&format!("{rename} hidden TO name"));
+    let depth = client.get("/api/v1/resources/queues/q6/depth?limit=1").expect(200);
+    assert_eq!((&depth["pending"], depth.get("statsAge")), (&json!(1_900), None));
+    eventually_within(WAIT_TIMEOUT, "the queue is sampled", || {
+        client.post("/api/v1/stats/refresh", &json!({})).expect(200);
+        row(&shell.run(&[("queue list", 0, "")]), "q6").starts_with("q6 1900 1900")
     });
 }
 

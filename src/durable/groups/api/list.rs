@@ -231,8 +231,8 @@ pub const GROUPS: Doc = Doc::new(Tag::Groups, "List consumer groups")
     .query::<OffsetQuery>()
     .returns::<Vec<GroupSummary<'_>>>()
     .bounds(
-        "Returns at most 10,000 groups. Visits each partition of their queues once per group, \
-         for at most 15 s. Large queues are sampled in the background instead.",
+        "Returns at most 10,000 groups. Visits at most 500,000 of their cursors, for at most 15 s, \
+         and samples further queues in the background.",
     );
 pub const LAGGING: Doc = Doc::new(Tag::Groups, "List lagging cursors")
     .query::<LagParams>()

@@ -462,8 +462,8 @@ pub fn refresh(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     }))
 }
 
-const TOTALS_BOUNDS: &str = "Visits all queues, partitions and cursors of the tenant, for at most \
-    30 s, in steps that have the row limits of the queue listing. \
+const TOTALS_BOUNDS: &str = "Visits all queues of the tenant, for at most \
+    30 s, in steps that have the limits and samples of the queue listing. \
     Holds at most 32 MiB, which is enough for 100,000 queues with short names.";
 
 pub const GET: Doc =

@@ -427,9 +427,9 @@ pub fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
     }))
 }
 
-const LIST_BOUNDS: &str = "Returns at most 1,000 queues. Large ones are sampled in the \
-    background. Responds with 413 if the others have more than 2 million partitions or 20 million \
-    cursors, or if there are more than 20 million dead letters.";
+const LIST_BOUNDS: &str = "Returns at most 1,000 queues. Visits at most 250,000 partitions, and \
+    samples further queues in the background. Responds with 413 if there are more than 20 million \
+    dead letters.";
 const QUEUE_BOUNDS: &str = "Returns at most 1,000 partitions. The totals of a large queue are \
     sampled in the background. Responds with 413 if it has more than 20 million dead letters.";
 

@@ -14,7 +14,7 @@
 -- An ack of earlier messages of the same delivery resets `attempts`, hence the minimum.
 -- $1 tenant, $2 limit, $3 offset, $4 queue (NULL: all), $5 permitted queues (NULL: all),
 -- $6 group (NULL: all), $7 and $8 the queue and group after which to start, $9 the partitions of a
--- large queue to examine, as in queue_stats.sql
+-- large queue to examine, as in queue_stats.sql, $10 the total cost for queen.sampled_queues
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), page AS MATERIALIZED (
@@ -23,15 +23,18 @@ WITH clock AS MATERIALIZED (
     AND ($5::text[] IS NULL OR grp.queue LIKE ANY ($5::text[]))
     AND ($6::text IS NULL OR grp.name = $6::text) AND (grp.queue, grp.name) > ($7::text, $8::text)
   ORDER BY grp.queue, grp.name LIMIT $2::bigint OFFSET $3::bigint
-), queues AS MATERIALIZED (
+), selected AS MATERIALIZED (
   SELECT queue.id, names.queue AS name,
-         $9::bigint[] IS NULL AND queen.is_large_queue(queue.id, $1::uuid, names.queue) AS is_large,
          greatest((queue.options->>'delay_s')::bigint, (queue.options->>'window_s')::bigint) AS delay_s
   FROM (SELECT DISTINCT page.queue FROM page) AS names
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.options FROM queen.durable_queue AS stored
     WHERE stored.tenant = $1::uuid AND stored.name = names.queue OFFSET 0
   ) AS queue
+), queues AS MATERIALIZED (
+  SELECT selected.*, $9::bigint[] IS NULL
+    AND id IN (SELECT queen.sampled_queues(ARRAY(SELECT id FROM selected), $10::bigint)) AS is_large
+  FROM selected
 ), extents AS MATERIALIZED (
   SELECT queues.name AS queue, part.id, newest.next_offset, newest.base_offset AS newest_base,
          newest.created_us AS newest_us, oldest.first_offset, part.expired_before, part.positions, part.holes

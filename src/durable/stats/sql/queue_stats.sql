@@ -11,7 +11,8 @@
 --
 -- $1 tenant, $2 queue, $3 namespace, $4 task, $5 group (NULL: the slowest), $6 after name, $7 limit,
 -- $8 offset, $9 compute time lag, $10 name prefix, $11 permitted queues (NULL: all), $12 partitions to
--- examine, $13 cursors and dead letters to examine. If is_over_limit is set, the figures are wrong.
+-- examine, $13 cursors and dead letters to examine, $15 the total cost for queen.sampled_queues.
+-- If is_over_limit is set, the figures are wrong.
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), selected AS MATERIALIZED (
@@ -26,7 +27,9 @@ WITH clock AS MATERIALIZED (
     AND ($10::text IS NULL OR queue.name LIKE regexp_replace($10::text, '[!%_]', E'!\\&', 'g') || '%' ESCAPE '!')
   ORDER BY queue.name LIMIT $7::bigint OFFSET $8::bigint
 ), page AS MATERIALIZED (
-  SELECT selected.*, $14::bigint[] IS NULL AND queen.is_large_queue(id, tenant, name) AS is_large FROM selected
+  SELECT selected.*, $14::bigint[] IS NULL
+    AND id IN (SELECT queen.sampled_queues(ARRAY(SELECT id FROM selected), $15::bigint)) AS is_large
+  FROM selected
 ), groups AS MATERIALIZED (
   SELECT page.id AS queue_id, grp.id
   FROM page

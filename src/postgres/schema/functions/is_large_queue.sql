@@ -1,5 +1,4 @@
--- Returns whether a queue has too many partitions and cursors to be examined during a request. Each
--- partition costs two segment lookups and one cursor per group. Reads at most 50,001 partitions.
+-- Only brokers up to 0.6.0 call this. queen.sampled_queues has replaced it.
 CREATE OR REPLACE FUNCTION queen.is_large_queue(target_queue bigint, queue_tenant uuid, queue_name text) RETURNS boolean
 LANGUAGE sql STABLE AS $$
   SELECT EXISTS (

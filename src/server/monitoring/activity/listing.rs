@@ -180,6 +180,9 @@ struct QueueValues {
     lag: u64,
     /// The age of the oldest of those. Only for a durable queue.
     oldest_age_ms: Option<u64>,
+    /// Present if the queue has no complete and current sample, so that those figures may be too low.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    partial: bool,
     dead_letters: u64,
     consumers: u64,
     /// The consumers that subscribe on a session.
@@ -212,6 +215,7 @@ impl QueueValues {
             depth: backlog.depth,
             lag: backlog.lag,
             oldest_age_ms: has_age.then_some(backlog.oldest_age.as_millis() as u64),
+            partial: backlog.is_missing,
             dead_letters: backlog.dead_letters,
             consumers: queue.traffic.consumers,
             subscribers: queue.traffic.subscribers,

@@ -1,0 +1,1 @@
+-- Adds the function queen.sampled_queues.

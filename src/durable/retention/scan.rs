@@ -14,6 +14,8 @@ use queen_types::limits::SPOOL_POSITIONS_MAX;
 
 /// Partitions that one step examines.
 pub(crate) const STEP_PARTITIONS: i32 = 256;
+/// One deleted segment justifies examining this many partitions.
+const PARTITIONS_PER_DELETION: i32 = 10;
 /// Expired queues that one step examines.
 const STEP_EXPIRED_QUEUES: i32 = 256;
 
@@ -45,6 +47,9 @@ pub struct Scan {
     /// From the last step of such a round: queue ids, each with a time at which it has segments to
     /// delete.
     pub(super) due: Vec<(i64, i64)>,
+    /// If that step stayed within one queue: its id, and the partitions that it examined beyond those
+    /// that its deletions justify, which can be negative.
+    pub(super) waste: Option<(i64, i32)>,
 }
 
 impl Scan {
@@ -56,6 +61,7 @@ impl Scan {
             partition: String::new(),
             queue_ids: None,
             due: Vec::new(),
+            waste: None,
         }
     }
 
@@ -106,7 +112,7 @@ impl Scan {
         };
         let row = rows.remove(0);
         self.is_complete = row.try_get("is_over")?;
-        self.queue_id = row.try_get("at_queue")?;
+        let first_id = std::mem::replace(&mut self.queue_id, row.try_get("at_queue")?);
         self.partition = row.try_get("at_partition")?;
         if let Some(next_id) = next_id.filter(|_| self.is_complete) {
             self.is_complete = false;
@@ -115,6 +121,9 @@ impl Scan {
         if let ScanKind::Consumed = self.kind {
             let queues: Vec<i64> = row.try_get("due_queues")?;
             self.due = queues.into_iter().zip(row.try_get::<_, Vec<i64>>("due_us")?).collect();
+            let justified = row.try_get::<_, i32>("removed")? * PARTITIONS_PER_DELETION;
+            let is_one_queue = self.queue_id == first_id && !self.is_complete;
+            self.waste = is_one_queue.then_some((first_id, STEP_PARTITIONS - justified));
         }
         let targets = targets_of(&row)?;
         Ok(match self.kind {

@@ -72,7 +72,7 @@ fn run(
     let mut scans: Vec<_> =
         kinds.map(|kind| (Instant::now() + config.interval, Scan::new(kind))).collect();
     let mut storage = None;
-    let mut schedule = Schedule::new(term.clock.now_us());
+    let mut schedule = Schedule::new(config.interval, term.clock.now_us());
     let mut resume_at = Instant::now();
     while let Some((due, scan)) = scans.iter_mut().min_by_key(|(due, _)| *due)
         && stopped.recv_deadline(resume_at.max(*due)) == Err(RecvTimeoutError::Timeout)
@@ -82,6 +82,9 @@ fn run(
             if matches!(scan.kind, ScanKind::Consumed) && scan.is_complete {
                 let changed = std::mem::take(&mut *lock(changes));
                 let changed = changed.into_queue_ids(store).ok();
+                if disk.limits_deletions() || disk.usage().is_some_and(|it| it.is_nearly_full()) {
+                    schedule.end_postponements();
+                }
                 scan.queue_ids = schedule.start_round(changed, term.clock.now_us());
                 if scan.queue_ids.as_ref().is_some_and(Vec::is_empty) {
                     return Ok(None);
@@ -98,6 +101,9 @@ fn run(
             scan.step(store, config.rows_max.min(LOW_DISK_ROWS_MAX))
         });
         scan.due.drain(..).for_each(|(queue_id, due_us)| schedule.set_due(queue_id, due_us));
+        if let Some((queue_id, partitions)) = scan.waste.take() {
+            schedule.add_waste(queue_id, partitions, term.clock.now_us());
+        }
         // Pausing for as long as the step took leaves half of the database's time to clients.
         resume_at = Instant::now() + started.elapsed();
         *due = Instant::now()

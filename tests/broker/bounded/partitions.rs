@@ -1,5 +1,7 @@
 //! The cost of statistics and retention in queues with many partitions.
 
+use std::time::Instant;
+
 use super::wait_for_counters;
 use crate::support::Database;
 use crate::tenant::*;
@@ -213,6 +215,34 @@ fn retention_does_not_reread_an_idle_queue() {
     }
     let rows = rows_read(&fixture, "durable_partition");
     assert!(rows < 2_000, "{rows} partitions");
+}
+
+#[test]
+#[ignore = "slow"]
+fn retention_scans_a_queue_less_often_while_it_deletes_little() {
+    let mut fixture = start_on(Server::start().database(), &[("RETENTION_INTERVAL", "1000000")]);
+    let mut tenant = Tenant::on(&fixture.broker);
+    set_retention(&tenant, "wide", 1);
+    tenant.post("push", push("wide", "m")).expect(201);
+    add_partitions(&fixture.database, "wide", 4_000);
+    let started = Instant::now();
+    tenant.restart(&mut fixture, &[("RETENTION_INTERVAL", "250"), ("PARTITION_CLEANUP_DAYS", "0")]);
+    // A scan of `wide` wastes 14 steps, and so postpones the next by 14 rounds.
+    let postponement = Duration::from_millis(14 * 250);
+    let mut last_offset = 0;
+    for queue in ["first", "second", "third", "fourth"] {
+        last_offset += 1;
+        tenant.post("push", push("wide", queue)).expect(201);
+        consume(&tenant, "wide/partition/Default");
+        push_two(&tenant, queue, 1);
+        consume(&tenant, queue);
+        wait_for_deletion(&fixture.database, queue, 1);
+    }
+    wait_for_deletion(&fixture.database, "wide", last_offset);
+    // The first pop also reads each partition.
+    let scans = rows_read(&fixture, "durable_partition") / 4_000 - 1;
+    let scans_max = 1 + started.elapsed().div_duration_f64(postponement) as i64;
+    assert!(scans <= scans_max, "{scans} scans in {:?}", started.elapsed());
 }
 
 #[test]

@@ -180,3 +180,42 @@ fn cycle_cannot_complete_a_message_behind_a_failure() {
     assert!(commits(&tenant, cycle(&leased[1], "completed")));
     assert_eq!(column(&tenant.pop("sink", "batch=10"), "data"), [10]);
 }
+
+/// The libraries rely on this when they give back jobs that they have not started.
+#[test]
+fn message_that_is_returned_twice_in_one_request_is_not_blamed() {
+    let give_back = |tenant: &Tenant, message: &Value, copies: usize| {
+        let body = json!({"acknowledgments": vec![ack(message, "retry"); copies]});
+        assert_eq!(
+            column(&tenant.post("ack/batch", body).expect(200), "success"),
+            vec![true; copies]
+        );
+    };
+    // Behind a completed message, the delivery does not count.
+    for (copies, batch, attempt) in [(1, 1, 2), (2, 2, 1)] {
+        let tenant = Tenant::new();
+        tenant.configure(json!({"maxDeliveries": 5}));
+        push_all(&tenant, "p", &[("a", 1), ("b", 2), ("c", 3)]);
+        let messages = tenant.pop("q", "batch=3");
+        commit(&tenant, &add(&messages[0]));
+        give_back(&tenant, &messages[1], copies);
+        let messages = tenant.pop("q", "batch=3");
+        assert_eq!(column(&messages, "data").len(), batch);
+        assert_fields(&messages[0], json!({"data": 2, "deliveryAttempt": attempt}));
+    }
+    // The first message of a partition is dead-lettered only after a delivery of its own.
+    for (copies, is_delivered_again) in [(1, false), (2, true)] {
+        let tenant = Tenant::new();
+        tenant.configure(json!({"maxDeliveries": 1}));
+        push_all(&tenant, "p", &[("a", 1)]);
+        push_all(&tenant, "r", &[("b", 2)]);
+        give_back(&tenant, &tenant.pop("q", "batch=2&partitions=2")[0], copies);
+        let messages = tenant.pop("q", "batch=2");
+        assert_eq!(messages != json!([]), is_delivered_again);
+        if is_delivered_again {
+            give_back(&tenant, &messages[0], copies);
+            assert_eq!(tenant.pop("q", "batch=2"), json!([]));
+        }
+        assert_eq!(tenant.get("dlq?queue=q")["total"], 1);
+    }
+}

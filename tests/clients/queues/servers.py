@@ -85,13 +85,16 @@ class Broker:
         self.start()
 
     def start(self):
-        def is_listening():
+        def has_started():
             assert self.process.poll() is None, "the broker exited"
-            with socket.socket() as probe:
-                return probe.connect_ex((HOST, self.port)) == 0
+            return self.is_listening()
 
         self.process = subprocess.Popen([os.environ["QUEEN_TEST_BROKER"]], env=self.env)
-        eventually(is_listening)
+        eventually(has_started)
+
+    def is_listening(self):
+        with socket.socket() as probe:
+            return probe.connect_ex((HOST, self.port)) == 0
 
     def wait_until_healthy(self):
         eventually(lambda: self.request("POST", "/api/v1/configure", {"queue": "health", "options": {}})[0] == 200)
@@ -100,6 +103,8 @@ class Broker:
     def kill(self):
         self.process.kill()
         self.process.wait()
+        # io_uring closes the listener after the process has ended, and `start` would take it for the new one.
+        eventually(lambda: not self.is_listening())
 
     def close(self):
         self.kill()

@@ -5,7 +5,7 @@ import { Broadcast, Call, Calls, HandlerScope, MembersPage, Publish, requestBody
 import { Connection } from "./connection.js";
 import { Subscription } from "./consumers.js";
 import { QueenError, closedError } from "./errors.js";
-import { Http, isSegment, segment } from "./http.js";
+import { Http, checkNames, isSegment, segment } from "./http.js";
 import { MemberWatch, toMember } from "./members.js";
 import { BOOLEAN, CALL_OPTIONS, COUNT, DURATION, FUNCTION, OBJECT, STRING, check, checkOptions } from "./options.js";
 import { checkReceived } from "./payloads.js";
@@ -169,7 +169,8 @@ export class Client {
     return items.length ? this.#http.call("POST", "/api/v1/push", { body: { items }, canResend: true }, options) : [];
   }
 
-  configure(queue, fields, options) {
+  async configure(queue, fields, options) {
+    checkNames({ queue });
     return this.#http.call("POST", "/api/v1/configure", { body: { queue, options: fields }, canResend: true }, options);
   }
 
@@ -241,6 +242,7 @@ export class Client {
   }
 
   async #startHandler(Type, knownOptions, name, handler, options = {}) {
+    check(Type === Service ? "the service" : "queue", name, STRING);
     check("the handler", handler, FUNCTION);
     checkOptions(options, knownOptions);
     if (!options.concurrency) throw new TypeError(CONCURRENCY_REQUIRED);

@@ -1,7 +1,7 @@
 // Sends HTTP requests to whichever broker is available, and repeats them where that is safe.
 
 import { QueenError, TRANSIENT_CODES, closedError } from "./errors.js";
-import { CALL_OPTIONS, checkOptions } from "./options.js";
+import { CALL_OPTIONS, STRING, check, checkOptions } from "./options.js";
 import { parseJson, toJson } from "./payloads.js";
 import { platform } from "./platform.js";
 import { Backoff, clampMs, sleep, within } from "./timers.js";
@@ -24,7 +24,12 @@ export const isSegment = (name) => typeof name === "string" && !/^\.{0,2}$/.test
 
 export function segment(name) {
   if (isSegment(name)) return encodeURIComponent(name);
-  throw new TypeError('a name in a URL must be a string other than "", "." and ".."');
+  throw new TypeError('queue must be a string other than "", "." and ".."');
+}
+
+/** Checks the names and keys of a body, by parameter. An object such as a `Date` is sent as its `toJSON`. */
+export function checkNames(names) {
+  for (const [parameter, name] of Object.entries(names)) check(parameter, name?.toJSON?.() ?? name, STRING);
 }
 
 function responseError(status, body) {
@@ -41,8 +46,8 @@ async function exchange(fetch, broker, { token, tenant }, { method, path, body, 
   if (token) headers.authorization = `Bearer ${token}`;
   if (tenant) headers["x-queen-tenant"] = tenant;
   try {
-    const { status, contentType, text } = await fetch(broker.httpUrl + path, { method, headers, body, signal });
-    const isJson = text && /json/.test(contentType);
+    const { status, type, text } = await fetch(broker.httpUrl + path, { method, headers, body, signal });
+    const isJson = text && /json/.test(type);
     const result = isJson ? parseJson(text) : text || null;
     const isSuccess = status >= 200 && status < 300;
     if (isSuccess && (isJson || acceptsText || status === 204)) return { body: result };

@@ -80,12 +80,8 @@ async function createFetch(tls, signal) {
 
   const dispatcher = new Agent({ connect: callbackify(connect), headersTimeout: 0 });
   return async (url, options) => {
-    const { statusCode, headers, body } = await request(url, {
-      ...options,
-      headers: { ...options.headers, ...HEADERS },
-      dispatcher,
-    });
-    return { status: statusCode, contentType: headers["content-type"], text: await body.text() };
+    const response = await request(url, { ...options, headers: { ...options.headers, ...HEADERS }, dispatcher });
+    return { status: response.statusCode, type: response.headers["content-type"], text: await response.body.text() };
   };
 }
 

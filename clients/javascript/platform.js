@@ -6,7 +6,7 @@ const decoder = new TextDecoder("utf-8", { fatal: true });
 async function fetchText(url, options) {
   // A browser's cache would make equal long polls wait for each other.
   const response = await fetch(url, { ...options, redirect: "manual", cache: "no-store" });
-  return { status: response.status, contentType: response.headers.get("content-type"), text: await response.text() };
+  return { status: response.status, type: response.headers.get("content-type"), text: await response.text() };
 }
 
 export const platform = {

@@ -1,6 +1,6 @@
 // The operations of `client.kv` and `client.ephemeral`.
 
-import { segment } from "./http.js";
+import { checkNames, segment } from "./http.js";
 import { BOOLEAN, COUNT, DURATION, STRING } from "./options.js";
 import { checkReceived } from "./payloads.js";
 import { encodeKv, encodeTtl, keyOptions } from "./transactions.js";
@@ -8,8 +8,10 @@ import { encodeKv, encodeTtl, keyOptions } from "./transactions.js";
 const POP_OPTIONS = { group: STRING, partition: STRING, batch: COUNT, autoAck: BOOLEAN, waitMs: DURATION };
 
 export function keyValueStore(http) {
-  const run = async (operation, options, request) =>
-    (await http.call("POST", "/api/v1/kv", { body: [operation], ...request }, options)).results[0];
+  async function run(operation, options, request) {
+    checkNames({ namespace: operation.ns, key: operation.key });
+    return (await http.call("POST", "/api/v1/kv", { body: [operation], ...request }, options)).results[0];
+  }
   const put = async (op, namespace, key, value, { ttlMs, ...options } = {}) =>
     run(encodeKv({ op, namespace, key, value, ...keyOptions({ ttlMs }) }), options);
   return {
@@ -24,7 +26,10 @@ export function keyValueStore(http) {
 }
 
 export function ephemeralQueues(http, work) {
-  const call = (method, route, request, options) => http.call(method, `/api/v1/ephemeral/${route}`, request, options);
+  async function call(method, route, request, options) {
+    if (request.body) checkNames({ queue: request.body.queue });
+    return http.call(method, `/api/v1/ephemeral/${route}`, request, options);
+  }
   function get(route, known, options, queue) {
     const { waitMs, timeoutMs, signal, ...parameters } = options ?? {};
     const query = { ...parameters, queue };
@@ -39,7 +44,11 @@ export function ephemeralQueues(http, work) {
     work,
     pushMany,
     push: (queue, payload, options) => pushMany(queue, [payload], options),
-    pop: async (queue, options) => checkReceived(await get("pop", POP_OPTIONS, options, queue)).messages,
+    async pop(queue, options) {
+      // A query takes a value of any type as text.
+      if ((queue ?? null) === null) throw new TypeError("queue must be a string");
+      return checkReceived(await get("pop", POP_OPTIONS, options, queue)).messages;
+    },
     async ack(queue, messages, options = {}) {
       const acks = messages.map(({ id, attempts }) => ({ id, attempts, status: options.status }));
       const body = { queue, group: options.group, acks };

@@ -1,6 +1,7 @@
 // Durable writes as plain data, and their encoding for the broker.
 
 import { QueenError } from "./errors.js";
+import { checkNames } from "./http.js";
 import { DURATION, STRING, checkOptions } from "./options.js";
 import { toJson } from "./payloads.js";
 import { randomId } from "./platform.js";
@@ -39,6 +40,7 @@ function hashedPartition(key) {
 }
 
 export function encodePush({ queue, payload = null, partition, key, ttlMs }) {
+  checkNames({ queue });
   // The broker does not deduplicate an empty key.
   key ||= randomId();
   partition ??= hashedPartition(key);
@@ -55,6 +57,7 @@ export function encodeKv({ op, namespace: ns, key, value = null, ttlMs, operatio
 }
 
 export function encodeTimer({ op, queue, payload = null, key: timerKey, delayMs, partition, ttlMs }) {
+  checkNames({ queue, key: timerKey });
   if (op === "cancelTimer") return { op: "cancel", queue, timerKey };
   partition ??= hashedPartition(timerKey);
   const bytes = utf8.encode(toJson(payload));
@@ -83,40 +86,43 @@ export class Transaction {
   writes = [];
 
   push(queue, payload, options) {
-    this.#add({ op: "push", queue, payload, ...pushOptions(options) });
+    this.#add("push", { queue }, { payload, ...pushOptions(options) });
   }
 
   put(namespace, key, value, options) {
-    this.#add({ op: "put", namespace, key, value, ...keyOptions(options) });
+    this.#add("put", { namespace, key }, { value, ...keyOptions(options) });
   }
 
   putIfAbsent(namespace, key, value, options) {
-    this.#add({ op: "putIfAbsent", namespace, key, value, ...keyOptions(options) });
+    this.#add("putIfAbsent", { namespace, key }, { value, ...keyOptions(options) });
   }
 
   delete(namespace, key) {
-    this.#add({ op: "delete", namespace, key });
+    this.#add("delete", { namespace, key });
   }
 
   once(namespace, key, options) {
-    this.#add({ op: "once", namespace, key, ...keyOptions(options) });
+    this.#add("once", { namespace, key }, keyOptions(options));
   }
 
   kv(operation) {
-    this.#add({ op: "kv", operation });
+    // Not every operation has both.
+    checkNames({ ns: operation?.ns ?? "", key: operation?.key ?? "" });
+    this.#add("kv", {}, { operation });
   }
 
   schedule(queue, payload, options) {
-    this.#add({ op: "schedule", queue, payload, ...timerOptions(options) });
+    this.#add("schedule", { queue, key: options?.key }, { payload, ...timerOptions(options) });
   }
 
   cancelTimer(queue, key) {
-    this.#add({ op: "cancelTimer", queue, key });
+    this.#add("cancelTimer", { queue, key });
   }
 
-  #add(write) {
+  #add(op, names, fields) {
     if (Object.isFrozen(this.writes)) throw new QueenError("closed", "write to a job before its handler returns");
-    this.writes.push(JSON.parse(toJson(write)));
+    checkNames(names);
+    this.writes.push(JSON.parse(toJson({ op, ...names, ...fields })));
   }
 }
 

@@ -339,9 +339,8 @@ export class DurableWorker extends Worker {
     // An ack that has failed in a shared request is repeated alone, so that any error is this job's own.
     const acks = [{ type: "ack", ...toAck(message) }];
     try {
-      const markerExists = !(await commit(this, writes, acks, { history }));
-      if (markerExists) await commit(this, [], acks, { history });
-      return true;
+      if (await commit(this, writes, acks, { history })) return true;
+      return this.#commit([], message); // Its once marker exists.
     } catch (error) {
       if (error.code !== "rejected_ack") throw error;
       const key = message.transactionId;

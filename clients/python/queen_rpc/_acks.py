@@ -31,11 +31,6 @@ class SharedAcks:
             self._task = asyncio.create_task(self._send_unsent())
         return await outcome
 
-    def cancel(self):
-        """Stops sending. The callers of `complete` must have been cancelled."""
-        if self._task:
-            self._task.cancel()
-
     async def _send_unsent(self):
         while self._unsent:
             acks, outcomes = zip(*self._unsent[:ACKS_PER_REQUEST_MAX])

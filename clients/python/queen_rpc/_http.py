@@ -32,8 +32,24 @@ def milliseconds(seconds):
     return None if seconds in (None, inf) else round(seconds * 1000)
 
 
-def segment(name):
-    return quote(name, safe="")
+def name_text(argument, name):
+    """Returns the string that a name or key is in JSON, as a UUID is. Raises TypeError if it is not one."""
+    if isinstance(name, str):
+        return name
+    with suppress(TypeError, ValueError):
+        if isinstance(text := decode(encode(name)), str):
+            return text
+    raise TypeError(f"{argument} must be a string, not {type(name).__name__}")
+
+
+def check_names(**names):
+    """For the names and keys in a body. A query takes a value of any type as text."""
+    for argument, name in names.items():
+        name_text(argument, name)
+
+
+def segment(name, argument="queue"):
+    return quote(name if isinstance(name, (bytes, bytearray)) else name_text(argument, name), safe="")
 
 
 def result_of(request, response, content):

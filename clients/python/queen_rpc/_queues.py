@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Literal
 from urllib.parse import quote
 
-from ._http import API, TIMEOUT_S, Request, milliseconds, present, segment
+from ._http import API, TIMEOUT_S, Request, check_names, milliseconds, present, segment
 from ._protocol import QueenError
 from ._transaction import Commit, EphemeralJob, Job, Transaction, push_item, put_operation, schedule_operation
 from ._workers import DurableWorker, EphemeralWorker, Worker, ephemeral_acks
@@ -49,6 +49,7 @@ class DurableQueues(Routes):
 
     async def configure(self, queue: str, options: Object, *, timeout: float = TIMEOUT_S) -> Object:
         """Changes the given options of a durable queue, which have the names and units of the HTTP API."""
+        check_names(queue=queue)
         return await self._send("POST", "configure", timeout, {"queue": queue, "options": options}, is_idempotent=True)
 
     async def schedule(
@@ -68,7 +69,7 @@ class DurableQueues(Routes):
 
     async def cancel_timer(self, queue: str, key: str, *, timeout: float = TIMEOUT_S) -> bool:
         """Returns False if there is no such timer, which may have fired."""
-        return (await self._send("DELETE", f"timers/{segment(queue)}/{segment(key)}", timeout))["ok"]
+        return (await self._send("DELETE", f"timers/{segment(queue)}/{segment(key, 'key')}", timeout))["ok"]
 
     async def commit(self, transaction: Transaction, *, timeout: float = TIMEOUT_S) -> bool:
         """Applies all of the writes or none. Returns False if a once marker existed.
@@ -128,6 +129,7 @@ class KeyValueStore(Routes):
 
     async def get(self, namespace: str, key: str, default: Any = None, *, timeout: float = TIMEOUT_S) -> Any:
         """Returns the committed value, or `default` if the key does not exist."""
+        check_names(namespace=namespace, key=key)
         request = Request("POST", f"{API}/kv", [{"op": "get", "ns": namespace, "key": key}], is_idempotent=True)
         try:
             [result] = (await self._connection().http.send(request, timeout))["results"]
@@ -150,6 +152,7 @@ class KeyValueStore(Routes):
         return (await self._write({"op": "delete", "ns": namespace, "key": key}, timeout))["applied"]
 
     async def _write(self, operation, timeout):
+        check_names(namespace=operation["ns"], key=operation["key"])
         return (await self._send("POST", "kv", timeout, [operation]))["results"][0]
 
 
@@ -177,6 +180,7 @@ class EphemeralQueues(Routes):
         ttl: float | None = None,
         timeout: float = TIMEOUT_S,
     ) -> Object:
+        check_names(queue=queue, **present(partition=partition))
         messages = [{"payload": payload} for payload in payloads]
         body = present(queue=queue, messages=messages, partition=partition, ttlMs=milliseconds(ttl))
         return await self._send("POST", "ephemeral/push", timeout, body)
@@ -193,6 +197,8 @@ class EphemeralQueues(Routes):
         timeout: float = TIMEOUT_S,
     ) -> list[Object]:
         """Leases up to `batch` messages. Waits up to `wait` seconds for the first, in addition to `timeout`."""
+        if queue is None:
+            raise TypeError("queue must be a string, not None")
         query = {"queue": queue, "group": group, "partition": partition, "batch": batch, "autoAck": auto_ack}
         return (await self._send("GET", "ephemeral/pop", timeout, query=query, wait=wait))["messages"]
 
@@ -211,11 +217,13 @@ class EphemeralQueues(Routes):
 
     async def configure(self, queue: str, options: Object, *, timeout: float = TIMEOUT_S) -> Object:
         """Replaces all options of the queue."""
+        check_names(queue=queue)
         body = {"queue": queue, "options": options}
         return await self._send("POST", "ephemeral/configure", timeout, body, is_idempotent=True)
 
     async def reset(self, queue: str, *, timeout: float = TIMEOUT_S) -> Object:
         """Drops the messages and leases, and keeps the groups and options."""
+        check_names(queue=queue)
         return await self._send("POST", "ephemeral/reset", timeout, {"queue": queue})
 
     async def delete(self, queue: str, *, timeout: float = TIMEOUT_S) -> Object:
@@ -248,4 +256,5 @@ class EphemeralQueues(Routes):
         blocking: bool = False,
     ) -> Worker:
         """Like `Client.work`, without writes, lease extension or dead letters. Jobs of one partition may overlap."""
+        check_names(queue=queue, **present(group=group))
         return await EphemeralWorker(self._connection(), queue, handler, concurrency, group, blocking, timeout)._start()

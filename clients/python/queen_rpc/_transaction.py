@@ -7,7 +7,7 @@ from typing import Any, Generic, TypeVar
 from uuid import uuid4
 from zlib import crc32
 
-from ._http import API, Request, milliseconds, present
+from ._http import API, Request, check_names, milliseconds, present
 from ._protocol import QueenError, decode, encode
 
 Payload = TypeVar("Payload")
@@ -54,6 +54,8 @@ class Transaction:
 
     def kv(self, operation: dict[str, Any]) -> None:
         """Adds a KV operation in the form of the HTTP API, such as an `incr` or a write with `expect`."""
+        if isinstance(operation, dict):
+            check_names(**present(ns=operation.get("ns"), key=operation.get("key")))
         self._add(op="kv", operation=operation)
 
     def schedule(
@@ -75,6 +77,7 @@ class Transaction:
     def _add(self, **write):
         if self._is_closed:
             raise QueenError("closed", "the job has ended; make its writes before the handler returns")
+        check_names(**{name: write[name] for name in ("queue", "partition", "namespace", "key") if name in write})
         if write.get("ttl") == inf:
             del write["ttl"]
         self.writes.append(decode(encode(write)))
@@ -115,6 +118,7 @@ def choose_partition(partition, key):
 
 
 def push_item(queue, payload, partition=None, key=None, ttl=None):
+    check_names(queue=queue, **present(partition=partition, key=key))
     if key in (None, ""):  # The broker does not deduplicate an empty key.
         key = uuid4().hex
     item = {"queue": queue, "payload": payload, "transactionId": key}
@@ -127,6 +131,7 @@ def put_operation(op, namespace, key, value, ttl=None):
 
 
 def schedule_operation(queue, payload, key, delay, partition=None, ttl=None):
+    check_names(queue=queue, key=key, **present(partition=partition))
     timer = {"op": "schedule", "queue": queue, "timerKey": key, "delayMs": milliseconds(delay)}
     message = {"txn": uuid4().hex, "payload": b64encode(encode(payload)).decode()}
     return timer | message | present(partition=choose_partition(partition, key), ttlMs=milliseconds(ttl))

@@ -15,7 +15,7 @@ from time import monotonic
 
 from ._acks import SharedAcks
 from ._handler import JobHandler, call_in_thread, check_concurrency
-from ._http import API, OUTAGE_CODES, Request, present, segment
+from ._http import API, OUTAGE_CODES, Request, check_names, present, segment
 from ._members import CLOSE_TIMEOUT_S, Consumer
 from ._protocol import ApplicationError, PermanentError, QueenError, clamp, fail, log
 from ._service import describe, ends_process
@@ -69,6 +69,7 @@ def unless_unsupported():
 
 
 def ephemeral_acks(queue, messages, group, status):
+    check_names(queue=queue, **present(group=group))
     acks = [{"id": message["id"], "attempts": message["attempts"], "status": status} for message in messages]
     return present(queue=queue, acks=acks, group=group)
 
@@ -410,9 +411,4 @@ class DurableWorker(Worker):
         await self._ack([ack | RETRY] * 2)
 
     async def _ack(self, acks):
-        body = present(acknowledgments=acks, consumerGroup=self._group)
-        return await self._send(Request("POST", f"{API}/ack/batch", body, is_idempotent=True))
-
-    async def _finish(self):
-        await super()._finish()
-        self._acks.cancel()
+        return await self._send(Request("POST", f"{API}/ack/batch", {"acknowledgments": acks}, is_idempotent=True))

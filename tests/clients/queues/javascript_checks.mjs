@@ -9,7 +9,7 @@ import { createServer } from "node:http";
 import { connect } from "node:net";
 import { pipeline } from "node:stream";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client, Job } from "../../../clients/javascript/index.js";
+import { Client, Job, Transaction } from "../../../clients/javascript/index.js";
 
 const [url, secureUrl, certificate, prefix] = process.argv.slice(2);
 const LONG = { timeoutMs: 600_000 };
@@ -164,6 +164,17 @@ const checks = {
       client.http("GET", "/health", { query: {} }),
     ];
     await Promise.all(attempts.map((attempt) => assert.rejects(attempt, TypeError)));
+  },
+
+  async nameThatJsonMakesAStringIsAccepted(client, queue) {
+    const [name, key] = [{ toJSON: () => queue }, new Date(0)];
+    const transaction = new Transaction();
+    transaction.put(prefix, key, 1, { ttlMs: 60_000 });
+    transaction.schedule(name, 1, { key: key.toJSON(), delayMs: 3_600_000 });
+    await client.commit(transaction, LONG);
+    assert.equal(await client.kv.get(prefix, key, LONG), 1);
+    assert.equal(await client.cancelTimer(name, key, LONG), true);
+    assert.deepEqual(await client.ephemeral.pop(7, LONG), []);
   },
 
   async keyWithAnUndecodableValueCanBeDeleted(client) {

@@ -2,6 +2,7 @@
 
 import base64
 import hmac
+import itertools
 import json
 import subprocess
 import time
@@ -72,6 +73,66 @@ def test_queue_options_apply_and_errors_have_codes(client, name):
         client.push(name, 2)
     with fails_with("kv_quota_exceeded"):
         client.kv.put(name, "key", "x" * 60_000, ttl=3600)
+
+
+def test_name_of_a_wrong_type_is_rejected_at_the_call(client, proxy):
+    def job_with(writes):
+        return client.build_job(None, writes, key="key")
+
+    ephemeral, writes, timer = client.ephemeral, Writes(), {"key": "key", "delay": 1}
+    calls = {
+        "queue": [
+            lambda name: client.push(name, 1),
+            lambda name: client.configure(name, {}),
+            lambda name: client.schedule(name, 1, **timer),
+            lambda name: client.cancel_timer(name, "key"),
+            lambda name: client.work(name, concurrency=1),
+            lambda name: ephemeral.push(name, 1),
+            lambda _: ephemeral.pop(None),
+            lambda name: ephemeral.ack(name, []),
+            lambda name: ephemeral.configure(name, {}),
+            lambda name: ephemeral.work(name, concurrency=1),
+            ephemeral.reset,
+            ephemeral.delete,
+            ephemeral.depth,
+            lambda name: job_with(writes.push(name, 1)),
+            lambda name: job_with(writes.schedule(name, 1, **timer)),
+            lambda name: job_with(writes.cancel_timer(name, "key")),
+        ],
+        "namespace": [
+            lambda name: client.kv.get(name, "key"),
+            lambda name: client.kv.put(name, "key", 1, ttl=1),
+            lambda name: client.kv.delete(name, "key"),
+            lambda name: job_with(writes.put_if_absent(name, "key", 1, ttl=1)),
+        ],
+        "key": [
+            lambda _: client.push_many("queue", [{"payload": 1, "key": 7}]),
+            lambda key: client.schedule("queue", 1, key=key, delay=1),
+            lambda key: client.cancel_timer("queue", key),
+            lambda key: client.kv.get("orders", key),
+            lambda key: client.kv.put_if_absent("orders", key, 1, ttl=1),
+            lambda key: job_with(writes.put("orders", key, "paid", ttl=60)),
+            lambda key: job_with(writes.delete("orders", key)),
+            lambda key: job_with(writes.once("orders", key, ttl=1)),
+            lambda key: job_with(writes.schedule("queue", 1, key=key, delay=1)),
+            lambda _: job_with(writes.kv({"op": "delete", "ns": "orders", "key": 7})),
+        ],
+        "partition": [
+            lambda _: client.push("queue", 1, partition=7),
+            lambda _: client.schedule("queue", 1, partition=7, **timer),
+            lambda _: ephemeral.push("queue", 1, partition=7),
+            lambda _: job_with(writes.push("queue", 1, partition=7)),
+        ],
+        "group": [
+            lambda _: ephemeral.ack("queue", [], group=7),
+            lambda _: ephemeral.work("queue", concurrency=1, group=7),
+        ],
+    }
+    for argument in calls:
+        for call, value in itertools.product(calls[argument], (7, None)):
+            with pytest.raises(RemoteError, match=f"^invalid: TypeError.{{2}}{argument} must be a string"):
+                call(value)
+    assert proxy.connections == 0
 
 
 def test_keys(client, broker, name):

@@ -8,11 +8,13 @@ import sys
 import threading
 from contextlib import closing
 from datetime import date
+from enum import Enum
 from textwrap import dedent
+from uuid import UUID
 
 import pytest
 from pydantic import BaseModel
-from queen_rpc import Client, EphemeralJob, Job, QueenError, SyncClient
+from queen_rpc import Client, EphemeralJob, Job, QueenError, SyncClient, Transaction
 from servers import LONG, eventually
 from test_workers import paused
 
@@ -46,6 +48,34 @@ def test_annotation_validates_payloads(client, broker, queue, name):
     [letter] = eventually(lambda: broker.dead_letters(queue))
     assert letter["errorMessage"].startswith("invalid payload: due: ")
     assert "secret" not in letter["errorMessage"]
+
+
+@pytest.mark.parametrize(
+    ("key", "text", "partition"),
+    [
+        (UUID(int=5), "00000000-0000-0000-0000-000000000005", "auto-11782"),
+        (date(2030, 1, 2), "2030-01-02", "auto-2055"),
+        (Enum("P", {"A": "pa"}).A, "pa", "auto-3976"),
+    ],
+)
+def test_key_that_json_makes_a_string_is_accepted(client, broker, name, key, text, partition):
+    client.push(name, 1, key=key, timeout=LONG)
+    assert broker.stored(name, partition) == [1]
+    transaction = Transaction()
+    transaction.put(name, key, 2, ttl=60)
+    transaction.schedule(name, key=key, delay=3600)
+    client.commit(transaction, timeout=LONG)
+    assert client.kv.get(name, key, timeout=LONG) == broker.value(name, text) == 2
+    assert client.cancel_timer(name, key, timeout=LONG)
+
+
+def test_number_in_a_query_is_a_name(client, broker, queue):
+    client.ephemeral.push(queue, 1, partition="7", timeout=LONG)
+    assert client.ephemeral.pop(queue, partition=7, group=7, timeout=LONG)
+    broker.push(queue, 0)
+    client.work(queue, lambda job: 1 / job.payload, concurrency=1, group=7, lease=3600)
+    [letter] = eventually(lambda: broker.dead_letters(queue))
+    assert letter["consumerGroup"] == "7"
 
 
 def test_unusual_endings_fail_only_their_job(client, broker, queue):

@@ -2,7 +2,8 @@
 //! request, by themselves or together with the others that it lists; see `queen.sampled_queues`.
 //!
 //! A query that meets such a queue asks for its sample here. `stats::large` then samples the queue
-//! repeatedly, until no query has asked for [`DEMAND_TIMEOUT`].
+//! repeatedly, until no query has asked for [`DEMAND_TIMEOUT`]. A listing can have many queues that are
+//! not large by themselves, so those are sampled again only after another query.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -48,6 +49,11 @@ impl QueueSample {
             longest: Vec::new(),
             oldest: Vec::new(),
         }
+    }
+
+    /// Whether only listings use it, because `queen.sampled_queues` has the queue examined by itself.
+    pub(crate) fn is_only_for_listings(&self) -> bool {
+        self.is_complete && self.totals.partitions * (2 + self.groups.len() as i64) <= 100_000
     }
 }
 
@@ -105,7 +111,9 @@ impl QueueSamples {
         });
         let now = Instant::now();
         let due = Vec::from_iter(entries.iter_mut().filter_map(|(queue, entry)| {
-            entry.due.take_if(|due| *due <= now).map(|_| queue.clone())
+            let is_wanted =
+                entry.last_requested > entry.sample.started || !entry.sample.is_only_for_listings();
+            entry.due.take_if(|due| *due <= now && is_wanted).map(|_| queue.clone())
         }));
         if due.is_empty() {
             drop(self.changed.wait_timeout(entries, timeout));
@@ -157,5 +165,22 @@ mod tests {
         assert_eq!(samples.take_due(Duration::ZERO), []);
         samples.refresh(queue.tenant);
         assert_eq!(samples.take_due(Duration::ZERO), [queue]);
+    }
+
+    #[test]
+    fn only_a_large_queue_is_sampled_again_without_a_request() {
+        for (partitions, passes) in [(16_384, [0, 1]), (60_000, [1, 0])] {
+            let samples = QueueSamples::default();
+            let queue = LargeQueue { tenant: TenantId::DEFAULT, id: 1, name: "q".into() };
+            samples.request(&queue, false);
+            samples.take_due(Duration::ZERO);
+            let totals = QueueTotals { partitions, ..QueueTotals::default() };
+            samples
+                .publish(&queue, &QueueSample { totals, is_complete: true, ..QueueSample::new() });
+            samples.finish(&queue, Some(Duration::ZERO));
+            let unrequested = samples.take_due(Duration::from_millis(1)).len();
+            samples.request(&queue, false);
+            assert_eq!([unrequested, samples.take_due(Duration::ZERO).len()], passes);
+        }
     }
 }

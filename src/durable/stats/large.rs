@@ -85,6 +85,7 @@ pub fn run(config: &QueryConfig) {
             Ok(Step::Advanced) => {
                 config.samples.publish(&pass.queue, &pass.sample);
                 if pass.sample.is_complete {
+                    let pause = if pass.sample.is_only_for_listings() { PAUSE_MAX } else { pause };
                     config.samples.finish(&pass.queue, Some(pause));
                 } else {
                     passes.push_back(pass);

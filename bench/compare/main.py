@@ -1,4 +1,4 @@
-"""Compares queen with NATS, Redis, pgmq, nginx and gRPC, saves the results, and updates the charts and tables."""
+"""Compares queen with NATS, Redis, pgmq, BullMQ, nginx and gRPC, saves the results, and updates the charts and tables."""
 
 import argparse
 import json
@@ -20,6 +20,7 @@ from subprocess import check_output, run
 import report
 from report import PARTS, ROOT, UNRELEASED, describe_ratio, number
 from systems import (
+    BULLMQ,
     PYTHON_SDK,
     TARGET,
     TLS,
@@ -110,18 +111,21 @@ def describe_part(options, part, systems):
     if part == "http":
         # wrk runs for whole seconds.
         conditions |= {"nginx": systems["nginx"].version(), "duration_s": math.ceil(options.duration_s)}
-    if part == "clients":
+    if part in ("clients", "bullmq"):
         node = version_number("node", "--version")
         conditions["runtimes"] = f"Python {platform.python_version()}, Node.js {node}"
     if part == "grpc":
         conditions["tonic"] = TONIC
     if part == "jobs":
         conditions |= {"sdk": f"queen-mq {PYTHON_SDK}", "runtimes": f"Python {platform.python_version()}"}
-    if part == "durable":
+    if part in ("durable", "bullmq"):
         postgres = version_number(f"{os.environ['QUEEN_PG_BIN']}/postgres", "--version")
         conditions["file_system"] = check_output(["df", "--output=fstype", options.data_dir], text=True).split()[-1]
         conditions |= {"fsync_us": fsync_us(options.data_dir), "postgres": f"PostgreSQL {postgres}"}
+    if part == "durable":
         conditions["pgmq"] = systems["pgmq"].version()
+    if part == "bullmq":
+        conditions["bullmq"] = f"{BULLMQ} on {systems['redis'].version()}"
     return conditions
 
 
@@ -145,10 +149,10 @@ def describe_setup(options, systems):
         "profile": options.broker.parent.name,
         "machine": f"{kind} with {os.cpu_count()} CPUs ({model[1] if model else platform.machine()})",
     }
-    # The pages must not name the version of a server that was not measured.
+    # The pages must not name the version of a server that was not measured. That of BullMQ is in its caption.
     peers = [systems.get(name) for part in options.workloads.values() for each in part for name in each.peers.values()]
     for name, kind in {"nats": Nats, "redis": Redis}.items():
-        if any(isinstance(peer, kind) for peer in peers):
+        if any(type(peer) is kind for peer in peers):
             setup[name] = systems[name].version()
     return setup
 
@@ -205,6 +209,8 @@ def parse_options():
 def prepare_systems(options):
     """Returns this checkout's systems and the peers, and the systems of the baseline, each by name."""
     languages = {workload.language for workloads in options.workloads.values() for workload in workloads}
+    if "bullmq" in options.workloads:
+        languages.add("JavaScript")
     options.broker = options.broker or build(ROOT, TARGET, "queen", "--locked")
     clients = prepare_clients(ROOT, languages, options.rust_clients, options.tiny)
     systems = queen_systems(options.broker, clients, options.data_dir)

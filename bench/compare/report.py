@@ -13,7 +13,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PARTS = (
-    "load isolation clients payloads tls polling relay grpc topics queues cycles http scaling durable jobs memory"
+    "load isolation clients payloads tls polling relay grpc topics queues cycles http scaling durable jobs bullmq"
+    " memory"
 ).split()
 # Follows the version of a build that has changes since that release.
 UNRELEASED = "+dev"
@@ -271,6 +272,15 @@ def describe_rounds(results):
     return f"{plural(results['runs'], 'run')} of {plural(results['rounds'], 'round')} of {results['duration_s']} s."
 
 
+def describe_backlog_rounds(results):
+    """A round lasts until its backlog is empty."""
+    return f"{plural(results['runs'], 'run')} of {plural(results['rounds'], 'round')}."
+
+
+def describe_disk(results):
+    return f"{results['file_system']}, where a small write and its `fsync` take {results['fsync_us']} µs"
+
+
 def describe_wakeups(rows):
     """Compares the two relays within each run, because the rows of the table can come from different runs."""
     (blocking,), (polling,) = (select(rows, metric="p50", peer=peer) for peer in ("blocking", "polling"))
@@ -281,8 +291,8 @@ def describe_wakeups(rows):
 
 def durable_blocks(results, versions):
     blocks = [
-        f"{results['postgres']}, {results['pgmq']} and {versions['nats']}, on {results['file_system']},"
-        f" where a small write and its `fsync` take {results['fsync_us']} µs. {describe_rounds(results)}",
+        f"{results['postgres']}, {results['pgmq']} and {versions['nats']}, on {describe_disk(results)}."
+        f" {describe_rounds(results)}",
         durable_table(results["rows"]),
     ]
     if not select(results["rows"], peer="with fsync"):
@@ -297,9 +307,11 @@ def benchmark_sections(parts, rows, versions):
         if part == "durable":
             sections[part] = durable_blocks(results, versions)
         elif part == "jobs":
-            # A round lasts until its backlog is empty.
-            rounds = f"{plural(results['runs'], 'run')} of {plural(results['rounds'], 'round')}"
-            caption = f"{rounds}. The SDK is {results['sdk']}; {results['runtimes']}."
+            caption = f"{describe_backlog_rounds(results)} The SDK is {results['sdk']}; {results['runtimes']}."
+            sections[part] = [caption, durable_table(results["rows"])]
+        elif part == "bullmq":
+            servers = f"{results['postgres']} and {results['bullmq']}, on {describe_disk(results)}"
+            caption = f"{servers}; {results['runtimes']}. {describe_backlog_rounds(results)}"
             sections[part] = [caption, durable_table(results["rows"])]
         elif part == "relay":
             caption = f"{describe_rounds(results)} {describe_wakeups(results['rows'])}"

@@ -34,6 +34,7 @@ NATS_LIBRARIES = {
     "JavaScript": "nats.js " + re.search(r'transport-node": "(.+?)"', (CLIENTS / "package.json").read_text())[1],
 }
 TONIC = "tonic " + re.search(r'^tonic = .*?"=(.+?)"', (CLIENTS / "Cargo.toml").read_text(), re.M)[1]
+BULLMQ = "BullMQ " + re.search(r'"bullmq": "(.+?)"', (CLIENTS / "package.json").read_text())[1]
 ALL_CPUS = sorted(os.sched_getaffinity(0))
 
 
@@ -143,6 +144,7 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
         install(venv, requirements, [sys.executable, "-m", "venv", venv], pip)
         commands["Python"] = [venv / "bin/python", directory / "request_reply.py"]
         commands["Python jobs"] = [venv / "bin/python", directory / "jobs.py"]
+        commands["Python backlog"] = [venv / "bin/python", directory / "backlog.py"]
     if "JavaScript" in languages:
         npm = "npm install --loglevel=error --no-package-lock --no-audit --no-fund --omit=dev --include=optional"
         for package in (checkout / "clients/javascript", directory):
@@ -150,6 +152,7 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
             install(package / "node_modules", requirements, npm.split(), cwd=package)
         check_bufferutil(checkout / "clients/javascript")
         commands["JavaScript"] = ["node", directory / "request_reply.js"]
+        commands["JavaScript backlog"] = ["node", directory / "backlog.js"]
     return commands
 
 
@@ -385,6 +388,22 @@ class Redis:
 
 
 @dataclass
+class DurableRedis(Redis):
+    """Responds to a write only after `fsync`, and uses all CPUs."""
+
+    data_dir: Path = field(kw_only=True)
+
+    @contextmanager
+    def start(self):
+        port = free_port()
+        command = [self.program, "--bind", HOST, "--port", port, "--save", "", "--appendonly", "yes"]
+        with tempfile.TemporaryDirectory(dir=self.data_dir) as directory:
+            command += ["--appendfsync", "always", "--dir", directory]
+            with listening(self.scheme, port, ALL_CPUS, command, {}) as server:
+                yield server
+
+
+@dataclass
 class Nginx:
     """One process that discards each request's body, and returns that of a successful push."""
 
@@ -449,6 +468,11 @@ def queen_systems(broker, clients, data_dir):
     def with_worker(name):
         return DurableQueen(broker, {"Python": [*clients.get("Python jobs", []), name]}, data_dir)
 
+    def with_backlog(python_library):
+        python = [*clients.get("Python backlog", []), python_library]
+        javascript = [*clients.get("JavaScript backlog", []), "queen"]
+        return DurableQueen(broker, {"Python": python, "JavaScript": javascript}, data_dir)
+
     return {
         "queen": Queen(broker, clients),
         "queen-no-spin": Queen(broker, clients, {"QUEEN_SPIN_US": "0"}),
@@ -461,6 +485,8 @@ def queen_systems(broker, clients, data_dir):
         "queen-jobs": with_worker("library"),
         "sdk-defaults": with_worker("sdk-defaults"),
         "sdk-tuned": with_worker("sdk-tuned"),
+        "queen-backlog": with_backlog("asyncio"),
+        "queen-backlog-threads": with_backlog("threads"),
     }
 
 
@@ -471,6 +497,11 @@ def peer_systems(nats_server, redis_server, clients, data_dir):
     in_files = replace(in_memory, scheme="jetstream-file", cpus=tuple(ALL_CPUS))
     with_fsync = replace(in_files, configuration='jetstream { store_dir: "DIRECTORY", sync_interval: always }')
     tls = f'tls {{ cert_file: "{TLS}/cert.pem", key_file: "{TLS}/key.pem" }}'
+
+    def bullmq(name):
+        command = [*clients.get("JavaScript backlog", []), name]
+        return DurableRedis(redis_server, {"Python": command, "JavaScript": command}, data_dir=data_dir)
+
     systems = {
         "nats": nats,
         "nats-tls": replace(nats, scheme="tls", configuration=tls),
@@ -479,6 +510,8 @@ def peer_systems(nats_server, redis_server, clients, data_dir):
         "redis": Redis(redis_server, clients),
         "redis-stream": Redis(redis_server, clients, "redis-stream"),
         "redis-capped-stream": Redis(redis_server, clients, "redis-capped-stream"),
+        "bullmq-defaults": bullmq("bullmq-defaults"),
+        "bullmq-tuned": bullmq("bullmq-tuned"),
         "blocking-relay": Reference(clients, "relay", "blocking-relay"),
         "polling-relay": Reference(clients, "relay", "polling-relay"),
         "grpc-one-core": Reference(clients, "grpc", "grpc", CPUS[-1]),

@@ -42,6 +42,9 @@ TOTAL_MEMORY = "RSS, MiB"
 # Per pass of batch pushes or pops. docs/reference/benchmarks.md states it.
 BULK_MESSAGES = 100_000
 RECORDS_IN_4_KIB = 53
+# The backlog of the comparison with BullMQ, and its untimed start. docs/reference/benchmarks.md states both.
+BACKLOG_JOBS = 10_000
+BACKLOG_WARMUP_JOBS = 3_000
 # Limits the wait for a client, beyond the duration of its round.
 TIMEOUT_S = 120
 
@@ -363,6 +366,23 @@ def jobs(concurrency):
     return Workload(name, measure, [MESSAGES], peers, queen="queen-jobs", language="Python", shares_cpus=True)
 
 
+def backlog(library, concurrency, writes=False):
+    """Compares the worker of one of our libraries with that of BullMQ, which always runs in Node.js."""
+
+    def measure(run):
+        sizes = {"jobs": run.scaled(BACKLOG_JOBS), "warmup_jobs": run.scaled(BACKLOG_WARMUP_JOBS)}
+        with (
+            run.system.start() as server,
+            run.client("work", server.url(), concurrency, writes=writes, **sizes) as client,
+        ):
+            return {MESSAGES: float(run.read_line(client))}
+
+    language, queen = BACKLOG_WORKERS[library]
+    name = f"{library}, {'one write' if writes else 'no writes'}, concurrency {concurrency}"
+    peers = {"BullMQ, defaults": "bullmq-defaults", "BullMQ, tuned": "bullmq-tuned"}
+    return Workload(name, measure, [MESSAGES], peers, queen=queen, language=language, shares_cpus=True)
+
+
 def memory(name, measure, metric, peers=None, **options):
     return Workload(name, measure, [metric], peers or BOTH_PEERS, is_timed=False, **options)
 
@@ -370,6 +390,12 @@ def memory(name, measure, metric, peers=None, **options):
 BOTH_PEERS = {"NATS": "nats", "Redis": "redis"}
 STREAMS = {"Redis stream": "redis-stream", "Redis capped stream": "redis-capped-stream"}
 LISTS = {"Redis list": "redis"}
+# The language of each library, and its name in systems.py.
+BACKLOG_WORKERS = {
+    "Node.js": ("JavaScript", "queen-backlog"),
+    "Python asyncio": ("Python", "queen-backlog"),
+    "Python `SyncClient`": ("Python", "queen-backlog-threads"),
+}
 # Each part has one table on the benchmarks page.
 WORKLOADS = {
     "load": [
@@ -491,6 +517,11 @@ WORKLOADS = {
         durable("push, pop and ack, 1 client, batches of 100", batches("push-pop-ack", 1, 100)),
     ],
     "jobs": [jobs(1), jobs(8)],
+    "bullmq": [
+        *(backlog(library, concurrency) for library in BACKLOG_WORKERS for concurrency in (8, 64)),
+        backlog("Node.js", 8, writes=True),
+        backlog("Node.js", 64, writes=True),
+    ],
     "memory": [
         memory("Idle connection with one subscription", idle_sessions, MEMORY),
         memory("10,000 subscriptions on one connection", many_topics, TOTAL_MEMORY),

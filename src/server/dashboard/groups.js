@@ -2,7 +2,19 @@
 
 import { html } from "./vendor/preact.js";
 import { call, get, url, usePolling, withQuery } from "./api.js";
-import { Action, Header, Listing, Payload, Pending, Stats, ago, duration, groupLabel, ifCounted, time } from "./components.js";
+import {
+  Action,
+  Header,
+  Listing,
+  Payload,
+  Pending,
+  Stats,
+  ago,
+  duration,
+  groupLabel,
+  ifCounted,
+  time,
+} from "./components.js";
 
 /** Worst first. */
 const STATES = {
@@ -23,13 +35,17 @@ const STATES = {
 };
 
 const state = (row) =>
-  ifCounted(row, html`<span class="badge ${STATES[row.state]?.tone}" title=${STATES[row.state]?.meaning}>${row.state}</span>`);
+  ifCounted(
+    row,
+    html`<span class="badge ${STATES[row.state]?.tone}" title=${STATES[row.state]?.meaning}>${row.state}</span>`,
+  );
 /** Null until the queue has been counted. */
 const figure = (row, field) => (row.partial ? null : row[field]);
 const rank = (row) => Object.keys(STATES).indexOf(row.state);
 const worstFirst = (rows) => rows.sort((a, b) => rank(a) - rank(b) || b.totalLag - a.totalLag);
 const queueLink = (row) => html`<a href=${url`#/durable/${row.queueName}/Groups`}>${row.queueName}</a>`;
-const whileLagging = (row, seconds) => (figure(row, "totalLag") > 0 ? (seconds ? duration(seconds * 1000) : "< 1 s") : null);
+const whileLagging = (row, seconds) =>
+  figure(row, "totalLag") > 0 ? (seconds ? duration(seconds * 1000) : "< 1 s") : null;
 
 function Seek({ queueName, name }) {
   const run = ({ position, at }) => {

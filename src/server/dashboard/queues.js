@@ -3,7 +3,19 @@
 import { html } from "./vendor/preact.js";
 import { History, QueueList, activityStats, loadActivity } from "./activity.js";
 import { call, get, parseJson, url, usePolling, withQuery } from "./api.js";
-import { Action, Header, Links, Listing, Pending, Stats, ago, groupLabel, ifCounted, time, useSearch } from "./components.js";
+import {
+  Action,
+  Header,
+  Links,
+  Listing,
+  Pending,
+  Stats,
+  ago,
+  groupLabel,
+  ifCounted,
+  time,
+  useSearch,
+} from "./components.js";
 import { DeadLetters, Messages, Timers } from "./data.js";
 import { Groups } from "./groups.js";
 import { Configure, Purge } from "./options.js";

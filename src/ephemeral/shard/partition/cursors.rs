@@ -4,8 +4,8 @@ use std::ops::{Deref, DerefMut, Index, IndexMut};
 
 use smallvec::SmallVec;
 
+use super::cursor::Group;
 use super::dormant::Dormant;
-use super::group::Group;
 use super::slots::Slots;
 use crate::types::GroupId;
 

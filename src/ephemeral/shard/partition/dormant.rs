@@ -4,7 +4,7 @@
 //! two counts updated, so it becomes *dormant*: [`Dormant`] counts for all such cursors at once.
 //! `Cursors` *wakes* them all before any is changed, which brings them up to date.
 
-use super::group::Group;
+use super::cursor::Group;
 use crate::types::GroupId;
 
 /// What has happened to a ring since its cursors became dormant.

@@ -8,14 +8,14 @@
 //! |---|---|
 //! | Delivery, expiry and eviction | `ring`, `operation` |
 //! | Message storage | `slots`, `segmented`, `ttl_index` |
-//! | Consumer groups | `cursors`, `dormant`, `group`, `leases` |
+//! | Consumer groups | `cursor`, `cursors`, `dormant`, `leases` |
 //! | Removed messages | `dropped`, `garbage` |
 
+mod cursor;
 mod cursors;
 mod dormant;
 mod dropped;
 mod garbage;
-mod group;
 mod leases;
 mod operation;
 mod ring;
@@ -23,8 +23,8 @@ mod segmented;
 mod slots;
 mod ttl_index;
 
+pub(crate) use self::cursor::Group;
 pub(crate) use self::garbage::Garbage;
-pub(crate) use self::group::Group;
 pub(crate) use self::operation::{
     Changes, Progress, ResponseSize, RingOptions, TakeLimits, TakeParams,
 };

@@ -10,7 +10,7 @@
 //! in units of about one freed message.
 
 mod abandoned;
-mod groups;
+mod cursors;
 mod ttl;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,10 +20,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub(crate) use self::abandoned::Abandoned;
+use super::cursor::Group;
 use super::cursors::Cursors;
 use super::dropped::Dropped;
 use super::garbage::Garbage;
-use super::group::Group;
 use super::leases::Lease;
 use super::operation::{Changes, Progress, RingOptions, TakeLimits, TakeParams};
 use super::slots::{LingerTotal, Slot, SlotState, Slots};

@@ -8,8 +8,8 @@
 //! the message.
 
 use super::{Changes, Garbage, Progress, Ring, RingOptions};
+use crate::shard::partition::cursor::Group;
 use crate::shard::partition::cursors::Cursors;
-use crate::shard::partition::group::Group;
 use crate::types::GroupId;
 use queen_types::lower_limit;
 

@@ -21,9 +21,9 @@ impl Shard {
             lingering.messages += ring.lingering().messages;
             lingering.bytes += ring.lingering().bytes;
             let queue = &self.queues[ring.queue];
-            assert!(ring.groups.len() <= queue.groups.len());
+            assert!(ring.cursors.len() <= queue.groups.len());
             assert!(ring.armed.is_some(), "ring has no deadline");
-            for cursor in ring.groups.iter() {
+            for cursor in ring.cursors.iter() {
                 let group = &queue.groups[cursor.id];
                 if ring.version >= group.version {
                     assert!(group.holds_all() || (cursor.is_named() && !group.is_deleted()));
@@ -37,7 +37,7 @@ impl Shard {
         }
         assert_eq!(lingering, self.linger.total());
         if self.settings.shards == 1 {
-            let active = self.rings.iter().map(|(_, ring)| ring.groups.len());
+            let active = self.rings.iter().map(|(_, ring)| ring.cursors.len());
             let hibernated = self.hibernated.iter();
             let hibernated = hibernated.map(|(_, hibernated)| hibernated.cursors as usize);
             let cursors: usize = active.chain(hibernated).sum();

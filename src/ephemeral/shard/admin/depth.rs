@@ -27,7 +27,7 @@ impl DepthScan {
 
     /// Adds a ring's backlog. `Shard::sync_ring` must have brought `ring` up to date with `queue`.
     pub(crate) fn add(&mut self, queue: &LocalQueue, ring: &Ring) {
-        for cursor in ring.groups.iter() {
+        for cursor in ring.cursors.iter() {
             let name = queue.groups[cursor.id].name();
             let empty = || GroupDepth { group: Arc::clone(name), pending: 0, skipped: 0 };
             let sum = self.groups.entry(cursor.id).or_insert_with(empty);
@@ -37,7 +37,7 @@ impl DepthScan {
             }
             sum.pending += ring.pending(cursor);
         }
-        let pending_of = |group| ring.groups.find(group).map_or(0, |cursor| ring.pending(cursor));
+        let pending_of = |group| ring.cursors.find(group).map_or(0, |cursor| ring.pending(cursor));
         let pending = match self.group_filter.as_deref() {
             // An unknown group has every live message ahead of it.
             Some(name) => queue.group(name).map_or(ring.slots.live(), pending_of),
@@ -81,6 +81,6 @@ impl DepthScan {
 /// Returns the largest backlog of any named group, or the default group's if there is no other.
 fn largest_backlog(queue: &LocalQueue, ring: &Ring) -> u64 {
     let is_named = |group: GroupId| !queue.groups[group].shared.is_default();
-    let largest = ring.groups.iter().map(|it| (is_named(it.id), ring.pending(it))).max();
+    let largest = ring.cursors.iter().map(|it| (is_named(it.id), ring.pending(it))).max();
     largest.map_or(ring.slots.live(), |(_, pending)| pending)
 }

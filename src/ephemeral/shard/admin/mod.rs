@@ -188,7 +188,7 @@ impl Shard {
         let mut waiter_ids: Vec<WaiterId> =
             local.groups.iter().flat_map(|group| group.waiters.iter().copied()).collect();
         for ring in local.partitions.rings() {
-            let groups = &self.rings[ring].groups;
+            let groups = &self.rings[ring].cursors;
             waiter_ids.extend(groups.iter().flat_map(|group| group.waiters.iter().copied()));
         }
         waiter_ids.sort_unstable();

@@ -141,9 +141,9 @@ impl Shard {
             }
             ring.reset(&mut changes, &mut self.garbage);
         }
-        let known = ring.groups.len();
+        let known = ring.cursors.len();
         let touched = ring.touched;
-        ring.remove_groups(&mut self.garbage, |cursor| {
+        ring.remove_cursors(&mut self.garbage, |cursor| {
             let group = &local.groups[cursor.id];
             // A change of the group has emptied its ready list.
             cursor.ready &= seen >= group.version;
@@ -161,12 +161,12 @@ impl Shard {
             self.overhead.add_leases(&local.shared, -i64::from(cursor.charged_bytes));
             true
         });
-        local.wildcard_groups.iter().for_each(|&group| ring.add_group(group));
+        local.wildcard_groups.iter().for_each(|&group| ring.add_cursor(group));
         self.overhead.update_ring(&local.shared, ring);
-        self.registry.update_cursors(known, ring.groups.len());
+        self.registry.update_cursors(known, ring.cursors.len());
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
         local.index_by_age(key, ring);
-        for group in ring.groups.awake_ids() {
+        for group in ring.cursors.awake_ids() {
             if seen < self.queues[queue].groups[group].version {
                 self.mark_ready(key, group);
             }
@@ -221,7 +221,7 @@ impl Shard {
             let local = &self.queues[queue];
             let (partition, ring) = local.partitions.next_after(after.as_deref())?;
             let cost = RING_VISIT_STEPS
-                + self.rings[ring].groups.len().max(local.wildcard_groups.len())
+                + self.rings[ring].cursors.len().max(local.wildcard_groups.len())
                 + self.rings[ring].slots.capacity() / MESSAGES_PER_STEP;
             match task {
                 Task::Update(_) if local.is_dropped => self.free_ring(ring),
@@ -243,7 +243,7 @@ impl Shard {
 
     fn update_ring(&mut self, event: &mut Event<'_>, ring: RingId, steps: &mut usize) {
         self.refresh_ring_within(event, ring, steps);
-        for group in self.rings[ring].groups.awake_ids() {
+        for group in self.rings[ring].cursors.awake_ids() {
             self.wake_waiters(event, ring, group);
         }
         self.wake_cursors(ring);

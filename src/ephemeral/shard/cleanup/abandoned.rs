@@ -24,7 +24,7 @@ use crate::registry::{Hold, Removal, SharedQueue};
 use crate::shard::Shard;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
-use crate::shard::partition::{Abandoned, Group, Progress};
+use crate::shard::partition::{Abandoned, Cursor, Progress};
 use crate::shard::queue::{LocalQueue, QueueGroup};
 use crate::types::Shortage;
 use queen_types::{MonoTime, TenantId, limits};
@@ -64,12 +64,12 @@ impl Shard {
         let oldest_stored = ring.slots.oldest_stored().unwrap_or(u64::MAX);
         let mut may_have_changed = ring.review_at <= now;
         let mut review_at = if may_have_changed { MonoTime::NEVER } else { ring.review_at };
-        let pause_ticks = 1 + (ring.groups.len() / CURSORS_PER_TICK) as u64;
+        let pause_ticks = 1 + (ring.cursors.len() / CURSORS_PER_TICK) as u64;
         let earliest_review_at = now.after_ms(pause_ticks * self.settings.ttl_tick_ms);
         let mut count = 0;
-        for cursor in ring.groups.iter_mut() {
+        for cursor in ring.cursors.iter_mut() {
             let group = &queue.groups[cursor.id];
-            group.set_has_stored_deliveries(cursor, oldest_stored < cursor.cursor);
+            group.set_has_stored_deliveries(cursor, oldest_stored < cursor.position);
             let abandoned_at = rules.abandoned_at(group, cursor);
             let was_abandoned = std::mem::replace(&mut cursor.is_abandoned, abandoned_at <= now);
             may_have_changed |= cursor.is_abandoned != was_abandoned;
@@ -98,7 +98,7 @@ impl Shard {
             }
         }
 
-        let oldest = ring.oldest_pushed().filter(|_| usize::from(count) == ring.groups.len());
+        let oldest = ring.oldest_pushed().filter(|_| usize::from(count) == ring.cursors.len());
         let unattended_at = oldest.map_or(MonoTime::NEVER, |pushed| rules.old_at(pushed));
         ring.is_unattended = unattended_at <= now;
         ring.review_at = if ring.is_unattended { review_at } else { review_at.min(unattended_at) };
@@ -125,7 +125,7 @@ impl Shard {
         let rules = self.cursor_rules(now, self.rings[key].queue);
         let ring = &mut self.rings[key];
         let queue = &self.queues[ring.queue];
-        ring.groups.make_dormant(ring.slots.tail(), |cursor| {
+        ring.cursors.make_dormant(ring.slots.tail(), |cursor| {
             let group = &queue.groups[cursor.id];
             let is_dormant = cursor.is_abandoned
                 && rules.abandoned_at(group, cursor) <= now
@@ -139,8 +139,8 @@ impl Shard {
     }
 
     pub(crate) fn wake_cursors(&mut self, key: RingId) {
-        if self.rings[key].groups.has_dormant() {
-            self.rings[key].groups.wake();
+        if self.rings[key].cursors.has_dormant() {
+            self.rings[key].cursors.wake();
             self.publish_losses(key);
         }
     }
@@ -159,7 +159,7 @@ impl Shard {
         let progress =
             self.with_ring(key, |ring, changes| ring.skip_abandoned(steps, changes)).value;
         self.wake_cursors(key);
-        *steps = steps.saturating_sub(self.rings[key].groups.len());
+        *steps = steps.saturating_sub(self.rings[key].cursors.len());
         let Some(abandoned) = &mut self.rings[key].abandoned else {
             return progress;
         };
@@ -173,7 +173,7 @@ impl Shard {
 
     fn delete_abandoned_cursors(&mut self, event: &mut Event<'_>, key: RingId) {
         self.review_cursors(event.now, key);
-        let is_deletable = |cursor: &Group| cursor.is_abandoned && !cursor.has_stored_deliveries;
+        let is_deletable = |cursor: &Cursor| cursor.is_abandoned && !cursor.has_stored_deliveries;
         let deleted =
             self.delete_cursors(event, key, |group, it| !group.holds_all() && is_deletable(it));
         let queue = self.rings[key].queue;
@@ -184,7 +184,7 @@ impl Shard {
             &self.queues[queue].shared,
         );
         // A group that holds all partitions can only go as a whole.
-        if self.rings[key].groups.iter().any(is_deletable) {
+        if self.rings[key].cursors.iter().any(is_deletable) {
             self.delete_abandoned_groups(event, queue);
             self.sync_ring(key);
         }
@@ -214,7 +214,7 @@ impl Shard {
             if self.rings[key].is_unattended {
                 self.with_ring(key, |ring, changes| ring.drop_old(is_old, steps, changes));
             }
-            *steps = steps.saturating_sub(1 + self.rings[key].groups.len());
+            *steps = steps.saturating_sub(1 + self.rings[key].cursors.len());
             self.arm_ring(now, key);
         }
         remote.map(|(shard, _)| shard)
@@ -235,12 +235,12 @@ impl Shard {
         &mut self,
         event: &mut Event<'_>,
         key: RingId,
-        select: impl Fn(&QueueGroup, &Group) -> bool,
+        select: impl Fn(&QueueGroup, &Cursor) -> bool,
     ) -> u64 {
         let (now, queue) = (event.now, self.rings[key].queue);
         let local = &self.queues[queue];
         let (mut deleted, mut has_wildcard) = (0, false);
-        for cursor in self.rings[key].groups.iter_mut() {
+        for cursor in self.rings[key].cursors.iter_mut() {
             let group = &local.groups[cursor.id];
             if !select(group, cursor) {
                 continue;

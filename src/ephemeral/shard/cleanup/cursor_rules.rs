@@ -2,7 +2,7 @@
 
 use super::unused::ExpiryPeriod;
 use crate::registry::{PopMode, SharedGroup};
-use crate::shard::partition::Group;
+use crate::shard::partition::Cursor;
 use crate::shard::queue::{LocalQueue, QueueGroup};
 use crate::types::{Policy, Tier};
 use queen_types::MonoTime;
@@ -43,14 +43,14 @@ impl CursorRules {
         }
     }
 
-    fn last_use(self, group: &QueueGroup, cursor: &Group) -> MonoTime {
+    fn last_use(self, group: &QueueGroup, cursor: &Cursor) -> MonoTime {
         let by_name = cursor.is_named().then_some(cursor.named_at);
         let by_wildcard = group.holds_all().then(|| group.shared.last_wildcard_use(self.now));
         by_name.max(by_wildcard).filter(|_| !cursor.is_busy()).unwrap_or(self.now)
     }
 
     /// The time from which the cursor is abandoned, unless it is used before.
-    pub(super) fn abandoned_at(self, group: &QueueGroup, cursor: &Group) -> MonoTime {
+    pub(super) fn abandoned_at(self, group: &QueueGroup, cursor: &Cursor) -> MonoTime {
         after(self.last_use(group, cursor), self.unused_ms(&group.shared))
     }
 
@@ -61,7 +61,7 @@ impl CursorRules {
 
     /// When `groupExpiresMs` deletes the cursor alone. `unused` deletes whole groups, which covers
     /// those that name no partition.
-    pub(super) fn expires_at(self, group: &QueueGroup, cursor: &Group) -> MonoTime {
+    pub(super) fn expires_at(self, group: &QueueGroup, cursor: &Cursor) -> MonoTime {
         if group.shared.named_partitions() == 0
             || self.expiry.end(group.shared.last_use(self.now)) <= self.now
         {

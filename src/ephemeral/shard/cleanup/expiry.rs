@@ -29,7 +29,7 @@ const KEPT_PARTITIONS_MAX: u32 = 4_096;
 
 /// Whether an idle ring must stay, because only its cursor says that a group that acks holds it.
 fn is_kept_for_acks(queue: &LocalQueue, ring: &Ring) -> bool {
-    ring.groups.iter().map(|cursor| &queue.groups[cursor.id]).any(|group| {
+    ring.cursors.iter().map(|cursor| &queue.groups[cursor.id]).any(|group| {
         group.shared.mode() == PopMode::Ack
             && !group.holds_all()
             && group.shared.named_partitions() <= KEPT_PARTITIONS_MAX
@@ -153,7 +153,7 @@ impl Shard {
         {
             progress = self.make_room(event, key, shortage, steps);
         }
-        if !self.rings[key].groups.has_dormant() {
+        if !self.rings[key].cursors.has_dormant() {
             self.expire_cursors(event, key);
         }
         if progress == Progress::OutOfSteps {
@@ -177,7 +177,7 @@ impl Shard {
         {
             return Progress::OutOfSteps;
         }
-        *steps = steps.saturating_sub(self.rings[key].groups.awake_count());
+        *steps = steps.saturating_sub(self.rings[key].cursors.awake_count());
         if !self.hibernate(event.now, queue) {
             self.arm_ring(event.now, key);
         }

@@ -118,7 +118,7 @@ fn departed_visitors_add_no_work_to_pushes_evictions_and_expiry() {
             assert!(test.push());
             test.call(Command::Pop(pop("live")));
             // A cursor that wakes publishes its skips.
-            let was_visited = skipped() > before || test.ring().groups.awake_count() > 1;
+            let was_visited = skipped() > before || test.ring().cursors.awake_count() > 1;
             visits += u32::from(second > IDLE_MS / 1_000 && was_visited);
         }
         assert!(visits < 10, "{options}: {visits}");

@@ -76,7 +76,7 @@ impl Shard {
         if let Some(ring) = ring {
             let ring = &mut self.rings[ring];
             ring.touched = now;
-            ring.groups[group].named_at = now;
+            ring.cursors[group].named_at = now;
         }
     }
 
@@ -85,7 +85,7 @@ impl Shard {
     pub(crate) fn publish_use(&mut self, now: MonoTime, ring: RingId, group: GroupId) {
         let ring = &mut self.rings[ring];
         let local = &self.queues[ring.queue];
-        let state = &mut ring.groups[group];
+        let state = &mut ring.cursors[group];
         self.overhead.update_leases(&local.shared, state);
         let in_use = state.is_busy();
         if std::mem::replace(&mut state.in_use, in_use) != in_use {
@@ -101,7 +101,7 @@ impl Shard {
 
     /// Brings what is known about the use of all cursors up to date. The caller must arm the ring.
     pub(crate) fn publish_ring_use(&mut self, now: MonoTime, ring: RingId) {
-        for group in self.rings[ring].groups.awake_ids() {
+        for group in self.rings[ring].cursors.awake_ids() {
             self.publish_use(now, ring, group);
         }
         if self.rings[ring].needs_review(now) {

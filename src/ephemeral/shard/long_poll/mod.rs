@@ -60,7 +60,7 @@ impl Shard {
         }
         self.overhead.add_waiter(&queue.shared, WAITER_BYTES);
         let first = match waiter.selector.ring {
-            Some(ring) => self.rings[ring].groups[waiter.selector.group].waiters.insert(waiter_id),
+            Some(ring) => self.rings[ring].cursors[waiter.selector.group].waiters.insert(waiter_id),
             None => {
                 assert_eq!(queue.home, self.settings.shard, "not the home shard");
                 let group = &mut queue.groups[waiter.selector.group];
@@ -94,7 +94,9 @@ impl Shard {
         queue.shared.remove_waiter();
         self.overhead.add_waiter(&queue.shared, -WAITER_BYTES);
         let was_listed = match waiter.selector.ring {
-            Some(ring) => self.rings[ring].groups[waiter.selector.group].waiters.remove(&waiter_id),
+            Some(ring) => {
+                self.rings[ring].cursors[waiter.selector.group].waiters.remove(&waiter_id)
+            }
             None => {
                 let group = &mut queue.groups[waiter.selector.group];
                 group.shared.remove_waiter();
@@ -188,7 +190,7 @@ impl Shard {
             let Some(ring) = self.rings.get(ring) else {
                 return woken;
             };
-            let on_partition = ring.groups[group].waiters.first();
+            let on_partition = ring.cursors[group].waiters.first();
             let wildcard = self.queues[ring.queue].groups[group].waiters.first();
             let (oldest, is_wildcard) = match (on_partition, wildcard) {
                 (Some(on_partition), Some(wildcard)) => {
@@ -255,7 +257,7 @@ impl Shard {
         waiter_id: Option<WaiterId>,
     ) -> bool {
         waiter_id.is_some_and(|waiter_id| {
-            let waiters = &self.rings[ring].groups[group].waiters;
+            let waiters = &self.rings[ring].cursors[group].waiters;
             waiters.first().is_some_and(|first| *first < waiter_id)
         })
     }
@@ -370,7 +372,7 @@ impl Shard {
         let queue = &self.queues[waiter.selector.queue];
         let group = waiter.selector.group;
         let listed = match waiter.selector.ring {
-            Some(ring) => self.rings[ring].groups[group].waiters.contains(&waiter_id),
+            Some(ring) => self.rings[ring].cursors[group].waiters.contains(&waiter_id),
             None => queue.groups[group].waiters.contains(&waiter_id),
         };
         assert!(listed, "waiter is missing from its wait list");

@@ -120,7 +120,7 @@ impl Shard {
             let state = &mut self.queues[queue].groups[group];
             match ring {
                 Some(ring) if ring.has_available(group) => state.ready.push_front(entry),
-                Some(ring) => ring.groups[group].ready = false,
+                Some(ring) => ring.cursors[group].ready = false,
                 None => state.stale = state.stale.saturating_sub(1),
             }
         }
@@ -146,7 +146,7 @@ impl Shard {
             self.reset_window(waiter_id);
         }
         for ring in self.rings_to_update_now(queue) {
-            for group in self.rings[ring].groups.awake_ids() {
+            for group in self.rings[ring].cursors.awake_ids() {
                 self.wake_waiters(event, ring, group);
             }
         }

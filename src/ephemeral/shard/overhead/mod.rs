@@ -7,7 +7,7 @@
 use super::Shard;
 use super::event::Event;
 use super::keys::QueueId;
-use super::partition::{Group, ResponseSize, Ring, TakeParams};
+use super::partition::{Cursor, ResponseSize, Ring, TakeParams};
 use super::queue::{LocalQueue, QueueGroup};
 use crate::registry::{CURSOR_BYTES, OverheadCharge, SharedQueue};
 use queen_types::{RESPONSE_BUDGET_FULL, RequestError, TenantId};
@@ -21,7 +21,7 @@ const RING_BYTES: i64 = size_of::<Ring>() as i64 + 256;
 /// A parked pop, and its entries in the wait list, the tables and the deadline queue.
 pub(crate) const WAITER_BYTES: i64 = 256;
 
-const _: () = assert!(size_of::<Group>() as i64 + 16 <= CURSOR_BYTES);
+const _: () = assert!(size_of::<Cursor>() as i64 + 16 <= CURSOR_BYTES);
 
 /// Changes that the registry has not seen yet, in bytes.
 #[derive(Debug)]
@@ -74,14 +74,14 @@ impl UnpublishedOverhead {
     #[inline]
     pub(crate) fn update_ring(&mut self, queue: &SharedQueue, ring: &mut Ring) {
         // The first cursor is stored inline.
-        let cursors = ring.groups.len().saturating_sub(1) as i64;
+        let cursors = ring.cursors.len().saturating_sub(1) as i64;
         let variable = ring.partition.len() + ring.slots.overhead_bytes();
         let bytes = RING_BYTES + cursors * self.cursor_bytes + variable as i64;
         self.add_storage(queue, bytes - std::mem::replace(&mut ring.charged_bytes, bytes));
     }
 
     #[inline]
-    pub(crate) fn update_leases(&mut self, queue: &SharedQueue, group: &mut Group) {
+    pub(crate) fn update_leases(&mut self, queue: &SharedQueue, group: &mut Cursor) {
         let bytes = u32::try_from(group.lease_bytes()).unwrap_or(u32::MAX);
         let before = std::mem::replace(&mut group.charged_bytes, bytes);
         self.add_leases(queue, i64::from(bytes) - i64::from(before));
@@ -89,7 +89,7 @@ impl UnpublishedOverhead {
 
     pub(crate) fn remove_ring(&mut self, queue: &SharedQueue, ring: &Ring) {
         self.add_storage(queue, -ring.charged_bytes);
-        let leases: i64 = ring.groups.iter().map(|group| i64::from(group.charged_bytes)).sum();
+        let leases: i64 = ring.cursors.iter().map(|group| i64::from(group.charged_bytes)).sum();
         self.add_leases(queue, -leases);
     }
 }

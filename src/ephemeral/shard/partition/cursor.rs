@@ -1,4 +1,4 @@
-//! A consumer group's state in one ring (partition): cursor, leases and pending redeliveries.
+//! A *cursor* is a consumer group's position, leases and pending redeliveries in one ring (partition).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,25 +8,25 @@ use crate::shard::keys::WaiterId;
 use crate::types::GroupId;
 use queen_types::MonoTime;
 
-// Memory estimates for `Group::lease_bytes`, including spare capacity.
+// Memory estimates for `Cursor::lease_bytes`, including spare capacity.
 const LEASE_BYTES: usize = 96;
 const REDELIVERY_BYTES: usize = 24;
 const TABLE_BYTES: usize = 240;
 
 #[derive(Debug)]
-pub(crate) struct Group {
+pub(crate) struct Cursor {
     pub(crate) id: GroupId,
     /// The last use of the cursor, if a pop of the group has named the partition; otherwise `NEVER`.
     pub(crate) named_at: MonoTime,
     /// Every message below this sequence number has been delivered at least once, or removed.
-    pub(crate) cursor: u64,
+    pub(crate) position: u64,
     /// As of the ring's last review.
     pub(crate) is_abandoned: bool,
     /// If set, `unread` and `skipped` are out of date; see `dormant`.
     pub(super) is_dormant: bool,
     /// Whether a message that the group has received may still be stored.
     pub(crate) has_stored_deliveries: bool,
-    /// Live messages at or above the cursor.
+    /// Live messages at or above the position.
     pub(crate) unread: u64,
     /// Messages dropped before this group consumed them, which the shard has not published yet.
     pub(crate) skipped: u64,
@@ -44,16 +44,16 @@ pub(crate) struct Group {
     pub(crate) ready: bool,
     /// Whether the ring is counted by `SharedGroup::begin_use`.
     pub(crate) in_use: bool,
-    /// The value of [`Group::lease_bytes`] that is currently counted in the shard's overhead.
+    /// The value of [`Cursor::lease_bytes`] that is currently counted in the shard's overhead.
     pub(crate) charged_bytes: u32,
 }
 
-impl Group {
-    pub(crate) fn new(id: GroupId, cursor: u64, unread: u64) -> Group {
-        Group {
+impl Cursor {
+    pub(crate) fn new(id: GroupId, position: u64, unread: u64) -> Cursor {
+        Cursor {
             id,
             named_at: MonoTime::NEVER,
-            cursor,
+            position,
             is_abandoned: false,
             is_dormant: false,
             has_stored_deliveries: false,
@@ -116,14 +116,14 @@ impl Group {
 
     /// Whether the message is unread, leased or awaiting redelivery.
     pub(crate) fn needs(&self, sequence: u64) -> bool {
-        self.cursor <= sequence
+        self.position <= sequence
             || self.lease(sequence).is_some()
             || self.redeliveries.contains_key(&sequence)
     }
 
     /// Discards leases and redeliveries and moves the cursor to `tail`. Keeps the waiters.
     pub(crate) fn reset(&mut self, tail: u64, garbage: &mut Garbage) {
-        self.cursor = self.cursor.max(tail);
+        self.position = self.position.max(tail);
         self.unread = 0;
         self.has_other_loss = true;
         if let Some(leases) = self.leases.take() {
@@ -145,7 +145,7 @@ impl Group {
     pub(crate) fn is_drained_at(&self, tail: u64) -> bool {
         // A cursor below the tail matters even in an empty ring: it would see a message that
         // another group requeues.
-        self.cursor >= tail
+        self.position >= tail
             && !self.in_use
             && self.unread == 0
             && self.lease_count() == 0

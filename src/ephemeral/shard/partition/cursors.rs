@@ -4,7 +4,7 @@ use std::ops::{Deref, DerefMut, Index, IndexMut};
 
 use smallvec::SmallVec;
 
-use super::cursor::Group;
+use super::cursor::Cursor;
 use super::dormant::Dormant;
 use super::slots::Slots;
 use crate::types::GroupId;
@@ -12,7 +12,7 @@ use crate::types::GroupId;
 #[derive(Debug, Default)]
 pub(crate) struct Cursors {
     /// Sorted by id. The first entry is stored inline, because most rings have one group.
-    all: SmallVec<[Group; 1]>,
+    all: SmallVec<[Cursor; 1]>,
     pub(super) dormant: Option<Box<Dormant>>,
     /// Whether [`Self::take_losses`] may return any.
     pub(crate) has_losses: bool,
@@ -20,22 +20,22 @@ pub(crate) struct Cursors {
 
 impl Cursors {
     #[inline(always)]
-    fn position(groups: &[Group], id: GroupId) -> Result<usize, usize> {
-        match groups.get(id.index()) {
+    fn index_of(cursors: &[Cursor], id: GroupId) -> Result<usize, usize> {
+        match cursors.get(id.index()) {
             // This applies if all groups of the queue read the ring.
-            Some(group) if group.id == id => Ok(id.index()),
-            _ => Cursors::search(groups, id),
+            Some(cursor) if cursor.id == id => Ok(id.index()),
+            _ => Cursors::search(cursors, id),
         }
     }
 
     #[inline(never)]
-    fn search(groups: &[Group], id: GroupId) -> Result<usize, usize> {
-        groups.binary_search_by_key(&id, |group| group.id)
+    fn search(cursors: &[Cursor], id: GroupId) -> Result<usize, usize> {
+        cursors.binary_search_by_key(&id, |cursor| cursor.id)
     }
 
     #[inline(always)]
-    pub(crate) fn find(&self, id: GroupId) -> Option<&Group> {
-        Cursors::position(self, id).ok().map(|at| &self.all[at])
+    pub(crate) fn find(&self, id: GroupId) -> Option<&Cursor> {
+        Cursors::index_of(self, id).ok().map(|at| &self.all[at])
     }
 
     /// Returns the ids of the cursors that are not dormant. The iterator does not borrow the list.
@@ -44,9 +44,9 @@ impl Cursors {
         if let Some(dormant) = &self.dormant {
             return None.into_iter().chain(dormant.awake.clone());
         }
-        let first = self.first().map(|group| group.id);
+        let first = self.first().map(|cursor| cursor.id);
         // An empty vector allocates nothing.
-        let rest = Vec::from_iter(self.iter().skip(1).map(|group| group.id));
+        let rest = Vec::from_iter(self.iter().skip(1).map(|cursor| cursor.id));
         first.into_iter().chain(rest)
     }
 
@@ -61,19 +61,19 @@ impl Cursors {
     }
 
     #[inline(always)]
-    pub(super) fn for_each_awake(&mut self, mut visit: impl FnMut(&mut Group)) {
+    pub(super) fn for_each_awake(&mut self, mut visit: impl FnMut(&mut Cursor)) {
         let Some(dormant) = &self.dormant else {
             return self.all.iter_mut().for_each(visit);
         };
         for &id in &dormant.awake {
-            let at = Cursors::position(&self.all, id).expect("the group has a cursor");
+            let at = Cursors::index_of(&self.all, id).expect("the group has a cursor");
             visit(&mut self.all[at]);
         }
     }
 
     /// Makes the selected cursors dormant. They must have no leases, redeliveries or waiters.
-    pub(crate) fn make_dormant(&mut self, tail: u64, select: impl Fn(&Group) -> bool) {
-        self.iter_mut().for_each(|group| group.is_dormant = select(group));
+    pub(crate) fn make_dormant(&mut self, tail: u64, select: impl Fn(&Cursor) -> bool) {
+        self.iter_mut().for_each(|cursor| cursor.is_dormant = select(cursor));
         self.dormant = Some(Box::new(Dormant::new(self, tail)));
     }
 
@@ -107,21 +107,21 @@ impl Cursors {
     pub(crate) fn take_losses(&mut self) -> SmallVec<[(GroupId, u64); 4]> {
         self.has_losses = false;
         let mut losses = SmallVec::new();
-        self.for_each_awake(|group| {
-            if std::mem::take(&mut group.has_other_loss) || group.skipped > 0 {
-                losses.push((group.id, std::mem::take(&mut group.skipped)));
+        self.for_each_awake(|cursor| {
+            if std::mem::take(&mut cursor.has_other_loss) || cursor.skipped > 0 {
+                losses.push((cursor.id, std::mem::take(&mut cursor.skipped)));
             }
         });
         losses
     }
 
-    pub(super) fn insert(&mut self, group: Group) {
-        let at = Cursors::position(self, group.id).expect_err("the group has no cursor yet");
+    pub(super) fn insert(&mut self, cursor: Cursor) {
+        let at = Cursors::index_of(self, cursor.id).expect_err("the group has no cursor yet");
         self.wake();
-        self.all.insert(at, group);
+        self.all.insert(at, cursor);
     }
 
-    pub(super) fn retain(&mut self, keep: impl FnMut(&mut Group) -> bool) {
+    pub(super) fn retain(&mut self, keep: impl FnMut(&mut Cursor) -> bool) {
         self.wake();
         self.all.retain(keep);
         if self.all.capacity() > 2 * self.len() {
@@ -131,10 +131,10 @@ impl Cursors {
 }
 
 impl Deref for Cursors {
-    type Target = [Group];
+    type Target = [Cursor];
 
     #[inline]
-    fn deref(&self) -> &[Group] {
+    fn deref(&self) -> &[Cursor] {
         &self.all
     }
 }
@@ -142,17 +142,17 @@ impl Deref for Cursors {
 /// Wakes the dormant cursors.
 impl DerefMut for Cursors {
     #[inline]
-    fn deref_mut(&mut self) -> &mut [Group] {
+    fn deref_mut(&mut self) -> &mut [Cursor] {
         self.wake();
         &mut self.all
     }
 }
 
 impl Index<GroupId> for Cursors {
-    type Output = Group;
+    type Output = Cursor;
 
     #[inline(always)]
-    fn index(&self, id: GroupId) -> &Group {
+    fn index(&self, id: GroupId) -> &Cursor {
         self.find(id).expect("the group has a cursor")
     }
 }
@@ -160,13 +160,13 @@ impl Index<GroupId> for Cursors {
 /// Wakes the dormant cursors, if this is one of them.
 impl IndexMut<GroupId> for Cursors {
     #[inline(always)]
-    fn index_mut(&mut self, id: GroupId) -> &mut Group {
+    fn index_mut(&mut self, id: GroupId) -> &mut Cursor {
         if self.dormant.is_some() && self[id].is_dormant {
             self.wake();
         }
-        let groups = &mut *self.all;
-        let at = Cursors::position(groups, id).expect("the group has a cursor");
-        &mut groups[at]
+        let cursors = &mut *self.all;
+        let at = Cursors::index_of(cursors, id).expect("the group has a cursor");
+        &mut cursors[at]
     }
 }
 
@@ -178,11 +178,11 @@ mod tests {
     fn groups_are_found_whichever_ids_are_missing() {
         let mut cursors = Cursors::default();
         for index in [4_000, 0, 2, 1, 7] {
-            cursors.insert(Group::new(GroupId::from_index(index), index as u64, 0));
+            cursors.insert(Cursor::new(GroupId::from_index(index), index as u64, 0));
         }
-        cursors.retain(|group| group.cursor != 1);
+        cursors.retain(|cursor| cursor.position != 1);
         let found = (0..4_096).filter_map(|index| cursors.find(GroupId::from_index(index)));
-        assert_eq!(Vec::from_iter(found.map(|group| group.cursor)), [0, 2, 7, 4_000]);
+        assert_eq!(Vec::from_iter(found.map(|cursor| cursor.position)), [0, 2, 7, 4_000]);
         assert_eq!(Vec::from_iter(cursors.awake_ids().map(GroupId::index)), [0, 2, 7, 4_000]);
     }
 }

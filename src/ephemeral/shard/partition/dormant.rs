@@ -4,7 +4,7 @@
 //! two counts updated, so it becomes *dormant*: [`Dormant`] counts for all such cursors at once.
 //! `Cursors` *wakes* them all before any is changed, which brings them up to date.
 
-use super::cursor::Group;
+use super::cursor::Cursor;
 use crate::types::GroupId;
 
 /// What has happened to a ring since its cursors became dormant.
@@ -14,7 +14,7 @@ pub(super) struct Dormant {
     pub(super) awake: Vec<GroupId>,
     /// The lowest dormant cursor.
     pub(super) slowest: u64,
-    /// The lowest one with [`Group::has_stored_deliveries`].
+    /// The lowest one with [`Cursor::has_stored_deliveries`].
     pub(super) slowest_with_deliveries: u64,
     /// The tail at that time. Messages from here on are *new*, and every dormant cursor needs them.
     tail: u64,
@@ -26,13 +26,13 @@ pub(super) struct Dormant {
 }
 
 impl Dormant {
-    pub(super) fn new(groups: &[Group], tail: u64) -> Dormant {
-        let dormant = || groups.iter().filter(|it| it.is_dormant);
+    pub(super) fn new(cursors: &[Cursor], tail: u64) -> Dormant {
+        let dormant = || cursors.iter().filter(|it| it.is_dormant);
         let consumers = dormant().filter(|it| it.has_stored_deliveries);
         Dormant {
-            awake: groups.iter().filter(|it| !it.is_dormant).map(|it| it.id).collect(),
-            slowest: dormant().map(|it| it.cursor).min().unwrap_or(u64::MAX),
-            slowest_with_deliveries: consumers.map(|it| it.cursor).min().unwrap_or(u64::MAX),
+            awake: cursors.iter().filter(|it| !it.is_dormant).map(|it| it.id).collect(),
+            slowest: dormant().map(|it| it.position).min().unwrap_or(u64::MAX),
+            slowest_with_deliveries: consumers.map(|it| it.position).min().unwrap_or(u64::MAX),
             tail,
             new_live: 0,
             new_dropped: 0,
@@ -52,11 +52,11 @@ impl Dormant {
         sequence >= self.tail || is_oldest
     }
 
-    pub(super) fn wake(&self, group: &mut Group) {
-        let kept = group.unread.min(self.old_live);
-        group.skipped += group.unread - kept + self.new_dropped;
-        group.unread = kept + self.new_live;
-        group.is_dormant = false;
+    pub(super) fn wake(&self, cursor: &mut Cursor) {
+        let kept = cursor.unread.min(self.old_live);
+        cursor.skipped += cursor.unread - kept + self.new_dropped;
+        cursor.unread = kept + self.new_live;
+        cursor.is_dormant = false;
     }
 }
 
@@ -73,11 +73,12 @@ mod tests {
         assert!((0..4).all(|sequence| dormant.count_drop(sequence, true, 14 - sequence)));
         assert!(!dormant.count_drop(7, false, 10));
 
-        for (cursor, unread_and_skipped) in [(0, (10, 5)), (3, (10, 2)), (4, (10, 1)), (10, (4, 1))]
+        for (position, unread_and_skipped) in
+            [(0, (10, 5)), (3, (10, 2)), (4, (10, 1)), (10, (4, 1))]
         {
-            let mut group = Group::new(GroupId::default(), cursor, 10 - cursor);
-            dormant.wake(&mut group);
-            assert_eq!((group.unread, group.skipped), unread_and_skipped, "{cursor}");
+            let mut cursor = Cursor::new(GroupId::default(), position, 10 - position);
+            dormant.wake(&mut cursor);
+            assert_eq!((cursor.unread, cursor.skipped), unread_and_skipped, "{position}");
         }
     }
 }

@@ -23,7 +23,7 @@ mod segmented;
 mod slots;
 mod ttl_index;
 
-pub(crate) use self::cursor::Group;
+pub(crate) use self::cursor::Cursor;
 pub(crate) use self::garbage::Garbage;
 pub(crate) use self::operation::{
     Changes, Progress, ResponseSize, RingOptions, TakeLimits, TakeParams,

@@ -283,7 +283,7 @@ impl Shard {
             };
             match self.resolve_ring(entry) {
                 Some(ring) if self.rings[ring].has_available(group) => return true,
-                Some(ring) => self.rings[ring].groups[group].ready = false,
+                Some(ring) => self.rings[ring].cursors[group].ready = false,
                 None => {
                     let state = &mut self.queues[queue].groups[group];
                     state.stale = state.stale.saturating_sub(1);

@@ -16,7 +16,7 @@ impl Shard {
     #[cold]
     pub(crate) fn publish_losses(&mut self, ring: RingId) {
         let queue = self.rings[ring].queue;
-        for (group, skipped) in self.rings[ring].groups.take_losses() {
+        for (group, skipped) in self.rings[ring].cursors.take_losses() {
             self.queues[queue].groups[group].shared.losses.add_skipped(skipped);
             self.set_gap(RingSelector { queue, ring: Some(ring), group });
         }
@@ -26,7 +26,7 @@ impl Shard {
         let group = &self.queues[selector.queue].groups[selector.group];
         let is_new = match selector.ring.filter(|_| !group.holds_all()) {
             Some(ring) => {
-                !std::mem::replace(&mut self.rings[ring].groups[selector.group].has_gap, true)
+                !std::mem::replace(&mut self.rings[ring].cursors[selector.group].has_gap, true)
             }
             None => group.shared.losses.set_gap(),
         };
@@ -50,18 +50,18 @@ impl Shard {
 
     pub(crate) fn has_gap(&self, RingSelector { queue, ring, group }: RingSelector) -> bool {
         self.queues[queue].groups[group].shared.losses.has_gap()
-            || ring.is_some_and(|ring| self.rings[ring].groups[group].has_gap)
+            || ring.is_some_and(|ring| self.rings[ring].cursors[group].has_gap)
     }
 
     pub(crate) fn take_gap(&mut self, RingSelector { queue, ring, group }: RingSelector) -> bool {
         let in_cursor =
-            ring.is_some_and(|ring| std::mem::take(&mut self.rings[ring].groups[group].has_gap));
+            ring.is_some_and(|ring| std::mem::take(&mut self.rings[ring].cursors[group].has_gap));
         self.queues[queue].groups[group].shared.losses.take_gap() || in_cursor
     }
 
     /// Makes one parked pop that has asked for gaps time out at once.
     pub(crate) fn wake_for_gap(&mut self, RingSelector { queue, ring, group }: RingSelector) {
-        let on_partition = ring.iter().flat_map(|&ring| &self.rings[ring].groups[group].waiters);
+        let on_partition = ring.iter().flat_map(|&ring| &self.rings[ring].cursors[group].waiters);
         for &id in on_partition.chain(&self.queues[queue].groups[group].waiters) {
             let waiter = self.waiters.get_mut(id).expect("a listed waiter is parked");
             // A pop that does not wait is about to return anyway.

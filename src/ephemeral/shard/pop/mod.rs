@@ -15,7 +15,7 @@ use super::event::Event;
 use super::keys::{QueueId, RingId, WaiterId};
 use super::long_poll::waiters::{Requester, RingSelector, Waiter};
 use super::overhead::WAITER_BYTES;
-use super::partition::{Group, Progress, TakeLimits, TakeParams};
+use super::partition::{Cursor, Progress, TakeLimits, TakeParams};
 use super::queue::LocalQueue;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::{CURSOR_BYTES, GroupScope, Hold, PopMode};
@@ -211,7 +211,7 @@ impl Shard {
         let known = partition.and_then(|partition| self.find_ring(queue, partition));
         let local = &self.queues[queue];
         let has_hold = |&group: &GroupId| match known {
-            Some(ring) => self.rings[ring].groups.find(group).is_some_and(Group::is_named),
+            Some(ring) => self.rings[ring].cursors.find(group).is_some_and(Cursor::is_named),
             None => partition.is_none() && local.groups[group].holds_all(),
         };
         if let Some(group) = local.group(group).filter(has_hold) {
@@ -227,11 +227,11 @@ impl Shard {
         let ring = partition.map(create);
         if let Some(ring) = ring {
             let added = self.with_ring(ring, |ring, _| {
-                let before = ring.groups.len();
-                ring.add_group(group);
-                ring.groups[group].named_at = event.now;
-                ring.groups[group].has_gap |= ring.groups.len() > before;
-                ring.groups.len() - before
+                let before = ring.cursors.len();
+                ring.add_cursor(group);
+                ring.cursors[group].named_at = event.now;
+                ring.cursors[group].has_gap |= ring.cursors.len() > before;
+                ring.cursors.len() - before
             });
             self.registry.update_cursors(0, added.value);
             self.review_cursors(event.now, ring);
@@ -322,7 +322,7 @@ impl Shard {
         if !delivered.is_empty() {
             let ring = &mut self.rings[ring];
             self.queues[ring.queue].groups[take.group]
-                .set_has_stored_deliveries(&mut ring.groups[take.group], true);
+                .set_has_stored_deliveries(&mut ring.cursors[take.group], true);
         }
         event.pop_steps = left.steps;
         event.response_size = left.size;
@@ -363,7 +363,7 @@ impl Shard {
                     event.spend_pop_steps(EMPTY_RING_STEPS);
                 }
             }
-            self.rings[ring].groups[group].ready = false;
+            self.rings[ring].cursors[group].ready = false;
             self.mark_ready(ring, take.group);
         }
         let state = &self.queues[queue].groups[group];

@@ -64,7 +64,7 @@ impl Shard {
             return AckOutcome::Unknown;
         };
         if let Some(attempts) = item.attempts
-            && let Some(lease) = self.rings[ring].groups[group].lease(id.sequence)
+            && let Some(lease) = self.rings[ring].cursors[group].lease(id.sequence)
             && lease.attempts != attempts
         {
             return AckOutcome::Unknown;

@@ -30,7 +30,7 @@ impl Shard {
     ) -> u32 {
         let queue = self.rings[ring].queue;
         let home = self.queues[queue].home;
-        for group in self.rings[ring].groups.awake_ids() {
+        for group in self.rings[ring].cursors.awake_ids() {
             let shared = &self.queues[queue].groups[group].shared;
             if home == self.settings.shard || !shared.has_waiters() {
                 continue;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use self::capacity::{CapacityRequest, EXTRA_REMOVAL_STEPS, ReserveOutcome};
 use super::event::Event;
 use super::keys::{QueueId, RingId};
-use super::partition::Group;
+use super::partition::Cursor;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::{PopMode, QueueRegistry};
 use crate::shard::QueueEvent;
@@ -232,7 +232,7 @@ impl Shard {
     /// Returns `false` if earlier pushes of this event have used up the steps.
     fn take_cursor_steps(&mut self, now: MonoTime, queue: QueueId, ring: Option<RingId>) -> bool {
         let groups = match ring {
-            Some(ring) => self.rings[ring].groups.awake_count(),
+            Some(ring) => self.rings[ring].cursors.awake_count(),
             None => self.queues[queue].wildcard_groups.len(),
         };
         if groups <= FEW_GROUPS {
@@ -281,10 +281,10 @@ impl Shard {
             self.overhead.update_ring(&self.queues[queue].shared, ring);
         }
         self.highest_sequence = self.highest_sequence.max(ring.slots.tail());
-        let groups = ring.groups.awake_ids();
+        let groups = ring.cursors.awake_ids();
         let is_transient =
-            |it: &Group| self.queues[queue].groups[it.id].shared.mode() == PopMode::Transient;
-        if forwards_pushes && ring.groups.iter().all(is_transient) {
+            |it: &Cursor| self.queues[queue].groups[it.id].shared.mode() == PopMode::Transient;
+        if forwards_pushes && ring.cursors.iter().all(is_transient) {
             let options = self.ring_options(queue);
             self.with_ring(key, |ring, changes| {
                 ring.retire_unclaimed(result.count, options, changes)
@@ -305,7 +305,7 @@ impl Shard {
             result.expired = self.finish_arrival(event, key, u64::from(result.count));
         }
         let ring = &self.rings[key];
-        if ring.abandoned.is_some() && !ring.groups.has_dormant() {
+        if ring.abandoned.is_some() && !ring.cursors.has_dormant() {
             self.make_cursors_dormant(event.now, key);
         }
         self.publish_oldest(queue);

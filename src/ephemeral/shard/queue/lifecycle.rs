@@ -246,7 +246,7 @@ impl Shard {
         queue.shared.remove_partition();
         self.overhead.remove_ring(&queue.shared, &ring);
         assert_eq!(ring.slots.live(), 0, "dropped a ring with live messages");
-        self.registry.update_cursors(ring.groups.len(), 0);
+        self.registry.update_cursors(ring.cursors.len(), 0);
         self.linger.account(&queue.shared, ring.lingering(), Default::default());
     }
 
@@ -256,7 +256,7 @@ impl Shard {
         let ring = &mut self.rings[key];
         assert!(ring.is_idle());
         let queue = &mut self.queues[ring.queue];
-        for cursor in ring.groups.iter_mut() {
+        for cursor in ring.cursors.iter_mut() {
             let group = &mut queue.groups[cursor.id];
             group.set_has_stored_deliveries(cursor, false);
             group.stale += u32::from(cursor.ready);
@@ -301,7 +301,7 @@ impl Shard {
         group: GroupId,
     ) -> Option<RingId> {
         self.find_ring(queue, partition)
-            .filter(|&ring| self.rings[ring].groups.find(group).is_some())
+            .filter(|&ring| self.rings[ring].cursors.find(group).is_some())
     }
 
     pub(crate) fn check_partition_fits(&self, queue: QueueId) -> Result<(), RequestError> {
@@ -354,8 +354,8 @@ impl Shard {
         };
         let base = self.highest_sequence + 1;
         let mut ring = Ring::new(Arc::clone(&partition), queue, serial, base);
-        local.wildcard_groups.iter().for_each(|&group| ring.add_group(group));
-        self.registry.update_cursors(0, ring.groups.len());
+        local.wildcard_groups.iter().for_each(|&group| ring.add_cursor(group));
+        self.registry.update_cursors(0, ring.cursors.len());
         ring.touched = now;
         ring.version = local.version;
         self.overhead.update_ring(&local.shared, &mut ring);
@@ -370,13 +370,13 @@ impl Shard {
     /// Adds the ring to the group's ready list if it has messages and is not listed yet.
     pub(crate) fn mark_ready(&mut self, key: RingId, group: GroupId) {
         let ring = &mut self.rings[key];
-        if ring.groups[group].ready
+        if ring.cursors[group].ready
             || !self.queues[ring.queue].groups[group].holds_all()
             || !ring.has_available(group)
         {
             return;
         }
-        ring.groups[group].ready = true;
+        ring.cursors[group].ready = true;
         let entry = RingRef { key, serial: ring.serial };
         let key = ring.queue;
         let queue = &mut self.queues[key];
@@ -423,7 +423,7 @@ impl Shard {
         local.index_by_age(key, ring);
         let has_window = local.has_window();
         let redelivered = std::mem::take(&mut changes.redelivered);
-        if ring.groups.has_losses {
+        if ring.cursors.has_losses {
             self.publish_losses(key);
         }
         for &group in &redelivered {

@@ -18,7 +18,7 @@ use self::ring_index::RingIndex;
 use super::cleanup::unused::ExpiryPeriod;
 use super::collections::per_group::PerGroup;
 use super::keys::{RingId, RingRef, WaiterId};
-use super::partition::{Group, Ring};
+use super::partition::{Cursor, Ring};
 use super::traffic::LocalTraffic;
 use crate::registry::{GroupScope, QueueRemoved, SharedGroup, SharedQueue};
 use crate::types::{EffectiveOptions, GroupId, Policy, QueueRef};
@@ -36,7 +36,7 @@ pub(crate) struct QueueGroup {
     /// In a ring below this version, a cursor with the group's id belongs to a deleted group.
     pub(crate) deleted_version: u64,
     /// Rings that may have messages for the group, served round-robin. A ring is listed exactly
-    /// when its `Group::ready` flag is set. Entries of collected rings are removed lazily.
+    /// when its `Cursor::ready` flag is set. Entries of collected rings are removed lazily.
     pub(crate) ready: VecDeque<RingRef>,
     /// Number of entries in `ready` that refer to collected rings.
     pub(crate) stale: u32,
@@ -72,11 +72,11 @@ impl QueueGroup {
         self.scope == GroupScope::All
     }
 
-    /// Sets [`Group::has_stored_deliveries`], which the group counts across shards.
+    /// Sets [`Cursor::has_stored_deliveries`], which the group counts across shards.
     #[inline]
     pub(crate) fn set_has_stored_deliveries(
         &self,
-        cursor: &mut Group,
+        cursor: &mut Cursor,
         has_stored_deliveries: bool,
     ) {
         if std::mem::replace(&mut cursor.has_stored_deliveries, has_stored_deliveries)
@@ -236,7 +236,7 @@ impl LocalQueue {
     pub(crate) fn report_backlog(&self, now: MonoTime, shard: u16, ring: &mut Ring) {
         if self.is_nearly_full() || self.shared.has_backlog_reports() {
             let slowest = ring
-                .groups
+                .cursors
                 .iter()
                 .max_by_key(|it| (ring.pending(it) + it.lease_count() as u64, !it.is_abandoned));
             let backlog = PartitionBacklog {

@@ -35,11 +35,11 @@ impl Ring {
     pub(crate) fn needs_review(&mut self, now: MonoTime) -> bool {
         let oldest = self.slots.oldest_stored().unwrap_or(self.slots.tail());
         self.review_at <= now
-            || self.groups.dormant.as_ref().is_none_or(|it| it.slowest_with_deliveries <= oldest)
+            || self.cursors.dormant.as_ref().is_none_or(|it| it.slowest_with_deliveries <= oldest)
     }
 
     pub(super) fn is_needed_by_dormant(&self, sequence: u64) -> bool {
-        self.groups.dormant.as_ref().is_some_and(|dormant| dormant.slowest <= sequence)
+        self.cursors.dormant.as_ref().is_some_and(|dormant| dormant.slowest <= sequence)
     }
 
     /// Records that only `groups` groups still need a message, which may all be abandoned.
@@ -62,9 +62,10 @@ impl Ring {
     /// No message from here on can be skipped.
     fn skip_end(&self) -> u64 {
         let slowest_in_use =
-            self.groups.iter().filter(|it| !it.is_abandoned).map(|it| it.cursor).min();
-        let furthest =
-            || self.groups.iter().map(|it| it.cursor).fold(self.sent_to_subscribers.end, u64::max);
+            self.cursors.iter().filter(|it| !it.is_abandoned).map(|it| it.position).min();
+        let furthest = || {
+            self.cursors.iter().map(|it| it.position).fold(self.sent_to_subscribers.end, u64::max)
+        };
         slowest_in_use.unwrap_or_else(furthest)
     }
 
@@ -74,7 +75,7 @@ impl Ring {
             return Progress::Finished;
         };
         let in_use =
-            Vec::from_iter(self.groups.awake_ids().filter(|&id| !self.groups[id].is_abandoned));
+            Vec::from_iter(self.cursors.awake_ids().filter(|&id| !self.cursors[id].is_abandoned));
         let end = self.skip_end();
         while let Some(sequence) = self.slots.first_stored_in(from.min(end)..end) {
             if *steps == 0 {
@@ -85,7 +86,7 @@ impl Ring {
             let state = self.slots.get(sequence).expect("message is stored").state;
             if let SlotState::Live { consumed_by } = state
                 && (consumed_by > 0 || self.sent_to_subscribers.contains(&sequence))
-                && !in_use.iter().any(|&id| self.groups[id].needs(sequence))
+                && !in_use.iter().any(|&id| self.cursors[id].needs(sequence))
             {
                 // Without `record_drop`, a group in use can still requeue an undelivered copy.
                 self.drop_live(sequence, changes);

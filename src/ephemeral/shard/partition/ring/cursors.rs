@@ -8,7 +8,7 @@
 //! the message.
 
 use super::{Changes, Garbage, Progress, Ring, RingOptions};
-use crate::shard::partition::cursor::Group;
+use crate::shard::partition::cursor::Cursor;
 use crate::shard::partition::cursors::Cursors;
 use crate::types::GroupId;
 use queen_types::lower_limit;
@@ -16,43 +16,43 @@ use queen_types::lower_limit;
 /// Checking this many groups costs one step, the unit of work that equals freeing one message.
 const GROUPS_PER_STEP: usize = 16;
 
-/// A ring's groups, arranged so that a recount need not visit each of them for every message.
+/// A ring's cursors, arranged so that a recount need not visit each of them for every message.
 /// Pops and pushes wait for a recount, and each deletion of a group starts one.
 #[derive(Default)]
-struct GroupIndex {
-    /// The sorted cursors of the groups that need no message below their cursor.
-    cursors: Vec<u64>,
+struct CursorIndex {
+    /// The sorted positions of the cursors that need no earlier message.
+    positions: Vec<u64>,
     /// The groups that have leases or redeliveries.
     unsettled: Vec<GroupId>,
 }
 
-impl GroupIndex {
-    fn new(groups: &Cursors) -> GroupIndex {
-        let mut index = GroupIndex::default();
-        for group in groups.iter() {
-            if group.lease_count() == 0 && group.redeliveries.is_empty() {
-                index.cursors.push(group.cursor);
+impl CursorIndex {
+    fn new(cursors: &Cursors) -> CursorIndex {
+        let mut index = CursorIndex::default();
+        for cursor in cursors.iter() {
+            if cursor.lease_count() == 0 && cursor.redeliveries.is_empty() {
+                index.positions.push(cursor.position);
             } else {
-                index.unsettled.push(group.id);
+                index.unsettled.push(cursor.id);
             }
         }
-        index.cursors.sort_unstable();
+        index.positions.sort_unstable();
         index
     }
 
-    fn count_needing(&self, groups: &Cursors, sequence: u64) -> u16 {
-        let unread = self.cursors.partition_point(|&cursor| cursor <= sequence);
-        let unsettled = self.unsettled.iter().filter(|&&id| groups[id].needs(sequence));
+    fn count_needing(&self, cursors: &Cursors, sequence: u64) -> u16 {
+        let unread = self.positions.partition_point(|&position| position <= sequence);
+        let unsettled = self.unsettled.iter().filter(|&&id| cursors[id].needs(sequence));
         (unread + unsettled.count()) as u16
     }
 }
 
 impl Ring {
     /// Starts a group at the oldest stored message, unless it has a cursor.
-    pub(crate) fn add_group(&mut self, id: GroupId) {
-        if self.groups.find(id).is_none() {
-            let cursor = self.slots.oldest_stored().unwrap_or(self.slots.tail());
-            self.groups.insert(Group::new(id, cursor, self.slots.live()));
+    pub(crate) fn add_cursor(&mut self, id: GroupId) {
+        if self.cursors.find(id).is_none() {
+            let position = self.slots.oldest_stored().unwrap_or(self.slots.tail());
+            self.cursors.insert(Cursor::new(id, position, self.slots.live()));
         }
     }
 
@@ -66,7 +66,7 @@ impl Ring {
     ) {
         let tail = self.slots.tail();
         let first = tail - u64::from(count);
-        if self.groups.is_empty() {
+        if self.cursors.is_empty() {
             return (first..tail).for_each(|sequence| self.retire(sequence, options, changes));
         }
         let start = if self.sent_to_subscribers.end == first {
@@ -75,25 +75,25 @@ impl Ring {
             first
         };
         self.sent_to_subscribers = start..tail;
-        self.note_needed_by(first, self.group_count());
+        self.note_needed_by(first, self.cursor_count());
     }
 
     /// Discards the cursors and leases of the selected groups, which must have no waiters.
-    pub(crate) fn remove_groups(
+    pub(crate) fn remove_cursors(
         &mut self,
         garbage: &mut Garbage,
-        mut select: impl FnMut(&mut Group) -> bool,
+        mut select: impl FnMut(&mut Cursor) -> bool,
     ) {
-        let before = self.groups.len();
-        self.groups.retain(|group| {
-            if !select(group) {
+        let before = self.cursors.len();
+        self.cursors.retain(|cursor| {
+            if !select(cursor) {
                 return true;
             }
-            assert!(group.waiters.is_empty());
-            group.reset(0, garbage);
+            assert!(cursor.waiters.is_empty());
+            cursor.reset(0, garbage);
             false
         });
-        if self.groups.len() == before {
+        if self.cursors.len() == before {
             return;
         }
         let expiring = self.expiring.keys().next().copied();
@@ -116,10 +116,10 @@ impl Ring {
         if *steps == 0 {
             return Progress::OutOfSteps;
         }
-        let index = GroupIndex::new(&self.groups);
+        let index = CursorIndex::new(&self.cursors);
         let message_steps = index.unsettled.len().div_ceil(GROUPS_PER_STEP).max(1);
         // At least one message is recounted, however few steps remain.
-        *steps = steps.saturating_sub(self.groups.len() / GROUPS_PER_STEP).max(1);
+        *steps = steps.saturating_sub(self.cursors.len() / GROUPS_PER_STEP).max(1);
         while !self.recount.is_empty() {
             if *steps == 0 {
                 return Progress::OutOfSteps;
@@ -131,15 +131,15 @@ impl Ring {
             let sequence = self.slots.first_stored_in(from..end).unwrap_or(end);
             self.recount.start = sequence + 1;
             self.recount_leases(&index, sequence, changes);
-            let consumed_by = self.group_count() - index.count_needing(&self.groups, sequence);
+            let consumed_by = self.cursor_count() - index.count_needing(&self.cursors, sequence);
             self.set_consumed(sequence, consumed_by, options, changes);
         }
         Progress::Finished
     }
 
-    fn recount_leases(&mut self, index: &GroupIndex, sequence: u64, changes: &mut Changes) {
+    fn recount_leases(&mut self, index: &CursorIndex, sequence: u64, changes: &mut Changes) {
         if let Some(expiring) = self.expiring.get_mut(&sequence) {
-            let leases = index.unsettled.iter().filter_map(|&id| self.groups[id].lease(sequence));
+            let leases = index.unsettled.iter().filter_map(|&id| self.cursors[id].lease(sequence));
             expiring.leases = leases.count() as u32;
             if expiring.leases == 0 {
                 self.finish_expiring(sequence, changes);
@@ -159,7 +159,7 @@ impl Ring {
         let Some(before) = self.slots.set_consumed(sequence, consumed_by) else {
             return;
         };
-        let is_done = match self.group_count() {
+        let is_done = match self.cursor_count() {
             0 => before > 0,
             groups => consumed_by == groups,
         };
@@ -169,6 +169,7 @@ impl Ring {
     }
 
     pub(super) fn count_consumed(&self, sequence: u64) -> u16 {
-        self.group_count() - self.groups.iter().filter(|group| group.needs(sequence)).count() as u16
+        self.cursor_count()
+            - self.cursors.iter().filter(|cursor| cursor.needs(sequence)).count() as u16
     }
 }

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub(crate) use self::abandoned::Abandoned;
-use super::cursor::Group;
+use super::cursor::Cursor;
 use super::cursors::Cursors;
 use super::dropped::Dropped;
 use super::garbage::Garbage;
@@ -59,7 +59,7 @@ pub(crate) struct Ring {
     /// The overhead charged for the ring, excluding leases.
     pub(crate) charged_bytes: i64,
     pub(crate) slots: Slots,
-    pub(crate) groups: Cursors,
+    pub(crate) cursors: Cursors,
     /// Messages whose `consumed_by` or [`Expiring::leases`] may include deleted groups.
     recount: Range<u64>,
     /// When a cursor may next be abandoned or expire, or the ring become unattended.
@@ -108,7 +108,7 @@ impl Ring {
             slots: Slots::new(base),
             version: 0,
             charged_bytes: 0,
-            groups: Cursors::default(),
+            cursors: Cursors::default(),
             recount: 0..0,
             review_at: MonoTime::NEVER,
             abandoned: None,
@@ -149,7 +149,7 @@ impl Ring {
             && self.slots.live() == 0
             && self.expiring.is_empty()
             && self.dropped.is_empty()
-            && self.groups.iter().all(|group| group.is_drained_at(tail));
+            && self.cursors.iter().all(|cursor| cursor.is_drained_at(tail));
         is_drained.then_some(RingCheckpoint {
             tail,
             deliveries: self.deliveries,
@@ -157,18 +157,18 @@ impl Ring {
         })
     }
 
-    fn group_count(&self) -> u16 {
-        self.groups.len() as u16
+    fn cursor_count(&self) -> u16 {
+        self.cursors.len() as u16
     }
 
     #[inline(always)]
-    fn group(&mut self, group: GroupId) -> &mut Group {
-        &mut self.groups[group]
+    fn cursor(&mut self, group: GroupId) -> &mut Cursor {
+        &mut self.cursors[group]
     }
 
     /// The cost of expiring or evicting one message.
     pub(crate) fn removal_steps(&self) -> usize {
-        1 + self.groups.awake_count() / GROUPS_PER_REMOVAL_STEP
+        1 + self.cursors.awake_count() / GROUPS_PER_REMOVAL_STEP
     }
 
     pub(crate) fn push(&mut self, payloads: Vec<Bytes>, pushed: MonoTime) {
@@ -177,39 +177,40 @@ impl Ring {
         for payload in payloads {
             self.slots.push(payload, pushed);
         }
-        if let Some(dormant) = &mut self.groups.dormant {
+        if let Some(dormant) = &mut self.cursors.dormant {
             dormant.new_live += count;
         }
-        self.groups.for_each_awake(|group| group.unread += count);
+        self.cursors.for_each_awake(|cursor| cursor.unread += count);
     }
 
     /// Whether `group` may have messages to take. Expired messages can cause a false positive, and so
     /// does a dormant cursor, which has to stay on its ready list.
     #[inline]
     pub(crate) fn has_available(&self, group: GroupId) -> bool {
-        let Some(group) = self.groups.find(group) else {
+        let Some(cursor) = self.cursors.find(group) else {
             return false;
         };
         // `unread` omits lingering messages, which only a scan finds.
-        group.unread > 0
-            || group.is_dormant
-            || !group.redeliveries.is_empty()
-            || self.slots.next_stored(group.cursor).is_some()
+        cursor.unread > 0
+            || cursor.is_dormant
+            || !cursor.redeliveries.is_empty()
+            || self.slots.next_stored(cursor.position).is_some()
     }
 
     /// Counts the messages available to `group`, up to `limit`.
     pub(crate) fn available(&self, group: GroupId, limit: usize) -> usize {
-        let group = &self.groups[group];
+        let cursor = &self.cursors[group];
         // A lingering message may have been freed while awaiting redelivery.
-        let pending = group.redeliveries.keys();
+        let pending = cursor.redeliveries.keys();
         let stored = pending.filter(|&&sequence| self.slots.get(sequence).is_some());
         let mut count = stored.take(limit).count();
         // `unread` omits only lingering messages, so most calls need no scan.
-        if self.slots.lingering().messages == 0 || group.cursor + group.unread == self.slots.tail()
+        if self.slots.lingering().messages == 0
+            || cursor.position + cursor.unread == self.slots.tail()
         {
-            return limit.min(count + group.unread as usize);
+            return limit.min(count + cursor.unread as usize);
         }
-        let mut from = group.cursor;
+        let mut from = cursor.position;
         while count < limit
             && let Some(sequence) = self.slots.next_stored(from)
         {
@@ -246,8 +247,8 @@ impl Ring {
         changes: &mut Changes,
     ) -> Progress {
         let mut next = MonoTime::NEVER;
-        for id in self.groups.awake_ids() {
-            while let Some((deadline, sequence)) = self.group(id).next_lease_end() {
+        for id in self.cursors.awake_ids() {
+            while let Some((deadline, sequence)) = self.cursor(id).next_lease_end() {
                 if deadline > now {
                     next = next.min(deadline);
                     break;
@@ -278,14 +279,14 @@ impl Ring {
         if is_expired && self.removal_steps() == 1 {
             self.expire(sequence, changes);
         }
-        let lease = self.group(group).remove_lease(sequence).expect("lease exists");
+        let lease = self.cursor(group).remove_lease(sequence).expect("lease exists");
         if self.expiring.contains_key(&sequence) {
             self.end_expiring_lease(group, sequence, true, changes);
             return AckOutcome::Acked;
         }
         if self.slots.get(sequence).is_none() {
             // The message was lingering and has been freed, so it cannot be redelivered.
-            self.groups.record_loss(group, 0);
+            self.cursors.record_loss(group, 0);
             return AckOutcome::Unknown;
         }
         if is_expired {
@@ -296,7 +297,7 @@ impl Ring {
         }
         if lease.attempts >= ring_options.retry_limit {
             changes.dropped.retry += 1;
-            self.groups.record_loss(group, 0);
+            self.cursors.record_loss(group, 0);
             self.mark_consumed(sequence, ring_options, changes);
             return AckOutcome::Acked;
         }
@@ -311,7 +312,7 @@ impl Ring {
         attempts: u32,
         changes: &mut Changes,
     ) {
-        let before = self.group(group).redeliveries.insert(sequence, attempts);
+        let before = self.cursor(group).redeliveries.insert(sequence, attempts);
         assert!(before.is_none(), "{sequence} is pending twice");
         if !self.slots.is_live(sequence) {
             self.live_redeliveries_from = self.live_redeliveries_from.max(sequence + 1);
@@ -332,7 +333,7 @@ impl Ring {
         expiring.leases -= 1;
         if missed && !expiring.lingered {
             expiring.missed = true;
-            self.groups.record_loss(group, 1);
+            self.cursors.record_loss(group, 1);
         }
         if expiring.leases == 0 {
             self.finish_expiring(sequence, changes);
@@ -352,20 +353,20 @@ impl Ring {
         let slot = self.slots.get(sequence).expect("message is stored");
         let lingered = slot.state == SlotState::Lingering;
         let mut leases = 0;
-        let mut missed = self.groups.is_empty() && !lingered;
-        self.groups.prepare_drop(&mut self.slots, sequence);
+        let mut missed = self.cursors.is_empty() && !lingered;
+        self.cursors.prepare_drop(&mut self.slots, sequence);
         missed |= !lingered && self.is_needed_by_dormant(sequence);
-        self.groups.for_each_awake(|group| {
-            if group.lease(sequence).is_some() {
+        self.cursors.for_each_awake(|cursor| {
+            if cursor.lease(sequence).is_some() {
                 leases += 1;
             } else if lingered {
-                group.redeliveries.remove(&sequence);
-            } else if group.cursor <= sequence {
-                group.unread -= 1;
-                group.skipped += 1;
+                cursor.redeliveries.remove(&sequence);
+            } else if cursor.position <= sequence {
+                cursor.unread -= 1;
+                cursor.skipped += 1;
                 missed = true;
-            } else if group.redeliveries.remove(&sequence).is_some() {
-                group.skipped += 1;
+            } else if cursor.redeliveries.remove(&sequence).is_some() {
+                cursor.skipped += 1;
                 missed = true;
             }
         });
@@ -374,7 +375,7 @@ impl Ring {
 
     /// The part of [`Ring::expire`] that follows the update of the groups.
     fn free_expired(&mut self, sequence: u64, leases: u32, missed: bool, changes: &mut Changes) {
-        self.groups.has_losses |= missed;
+        self.cursors.has_losses |= missed;
         let lingered = !self.slots.is_live(sequence);
         if lingered {
             self.slots.free_lingering(sequence);
@@ -392,7 +393,7 @@ impl Ring {
 
     /// Records a drop in case another group later requeues the message.
     fn record_drop(&mut self, sequence: u64) {
-        if self.groups.len() > 1 {
+        if self.cursors.len() > 1 {
             self.dropped.record(sequence);
         }
     }
@@ -402,15 +403,15 @@ impl Ring {
         let Some(consumed_by) = self.slots.add_consumed(sequence) else {
             return;
         };
-        if consumed_by < self.group_count() {
-            self.note_needed_by(sequence, self.group_count() - consumed_by);
+        if consumed_by < self.cursor_count() {
+            self.note_needed_by(sequence, self.cursor_count() - consumed_by);
             return;
         }
         if self.recount.contains(&sequence) {
             self.set_consumed(sequence, self.count_consumed(sequence), ring_options, changes);
             return;
         }
-        assert_eq!(consumed_by, self.group_count());
+        assert_eq!(consumed_by, self.cursor_count());
         self.retire(sequence, ring_options, changes);
     }
 
@@ -438,27 +439,27 @@ impl Ring {
         if take.batch > 1 && delivered.is_empty() {
             // The limit on the response's size may allow far fewer than the batch.
             const RESERVED_MAX: usize = 128;
-            let unread = self.group(take.group).unread as usize;
+            let unread = self.cursor(take.group).unread as usize;
             delivered.reserve(take.batch.min(unread).min(RESERVED_MAX));
         }
         while *steps > 0 && delivered.len() < take.batch {
-            let group = self.group(take.group);
-            let cursor = group.cursor;
+            let cursor = self.cursor(take.group);
+            let position = cursor.position;
             // The attempt count is 0 if the message's only delivery was requeued.
-            let pending = group.redeliveries.pop_first();
+            let pending = cursor.redeliveries.pop_first();
             let Some(sequence) =
-                pending.map(|(sequence, _)| sequence).or_else(|| self.slots.next_stored(cursor))
+                pending.map(|(sequence, _)| sequence).or_else(|| self.slots.next_stored(position))
             else {
                 break;
             };
             let Some(slot) = self.slots.get(sequence) else {
                 // The message was lingering, and was freed while it awaited redelivery.
-                self.groups.record_loss(take.group, 0);
+                self.cursors.record_loss(take.group, 0);
                 continue;
             };
             if self.is_expired(now, ring_options, slot) {
                 *steps = steps.saturating_sub(self.removal_steps());
-                self.group(take.group).redeliveries.extend(pending);
+                self.cursor(take.group).redeliveries.extend(pending);
                 self.expire(sequence, changes);
                 continue;
             }
@@ -466,12 +467,12 @@ impl Ring {
             if !live && slot.pushed.after_ms(ring_options.linger_ms) <= now {
                 *steps -= 1;
                 self.slots.free_lingering(sequence);
-                self.group(take.group).redeliveries.extend(pending);
-                self.group(take.group).cursor = cursor.max(sequence + 1);
+                self.cursor(take.group).redeliveries.extend(pending);
+                self.cursor(take.group).position = position.max(sequence + 1);
                 continue;
             }
             if !size.try_add(Delivered::response_bytes(&self.partition, &slot.payload)) {
-                self.group(take.group).redeliveries.extend(pending);
+                self.cursor(take.group).redeliveries.extend(pending);
                 break;
             }
             let Slot { pushed, ttl, .. } = *slot;
@@ -479,10 +480,10 @@ impl Ring {
             self.deliveries += 1;
             let delivery = self.deliveries;
             let attempts = pending.map_or(0, |(_, attempts)| attempts) + 1;
-            let group = self.group(take.group);
+            let cursor = self.cursor(take.group);
             if pending.is_none() {
-                group.cursor = sequence + 1;
-                group.unread -= u64::from(live);
+                cursor.position = sequence + 1;
+                cursor.unread -= u64::from(live);
             }
             delivered.push(Delivered {
                 partition: Arc::clone(&self.partition),
@@ -499,7 +500,7 @@ impl Ring {
             } else {
                 let deadline = now.after_ms(ring_options.lease_ms);
                 self.next_lease_end = self.next_lease_end.min(deadline);
-                self.group(take.group).add_lease(sequence, Lease { deadline, attempts, delivery });
+                self.cursor(take.group).add_lease(sequence, Lease { deadline, attempts, delivery });
             }
         }
     }
@@ -514,7 +515,7 @@ impl Ring {
         status: AckStatus,
         changes: &mut Changes,
     ) -> AckOutcome {
-        let Some(lease) = self.group(group).lease(sequence) else {
+        let Some(lease) = self.cursor(group).lease(sequence) else {
             return AckOutcome::Unknown;
         };
         if lease.deadline <= now {
@@ -524,7 +525,7 @@ impl Ring {
         if status == AckStatus::Retry {
             return self.end_lease(now, ring_options, group, sequence, changes);
         }
-        self.group(group).remove_lease(sequence);
+        self.cursor(group).remove_lease(sequence);
         if self.expiring.contains_key(&sequence) {
             self.end_expiring_lease(group, sequence, false, changes);
         } else {
@@ -541,11 +542,11 @@ impl Ring {
         message: &Delivered,
         changes: &mut Changes,
     ) {
-        let lease = self.group(group).lease(message.sequence);
+        let lease = self.cursor(group).lease(message.sequence);
         if lease.is_none_or(|lease| lease.delivery != message.delivery) {
             return;
         }
-        self.group(group).remove_lease(message.sequence);
+        self.cursor(group).remove_lease(message.sequence);
         if self.expiring.contains_key(&message.sequence) {
             self.end_expiring_lease(group, message.sequence, true, changes);
         } else if self.slots.get(message.sequence).is_some() {
@@ -578,25 +579,25 @@ impl Ring {
         } else if !self.dropped.contains(sequence) {
             return false;
         }
-        self.groups.record_loss(group, 1);
+        self.cursors.record_loss(group, 1);
         true
     }
 
     /// Whether to ignore a requeue, because the ring was reset or the group has the message
     /// outstanding.
     pub(crate) fn is_stale_requeue(&self, group: GroupId, sequence: u64) -> bool {
-        sequence < self.reset_below || self.groups[group].needs(sequence)
+        sequence < self.reset_below || self.cursors[group].needs(sequence)
     }
 
     /// Reinserts an undelivered `autoAck` message. The caller must have reserved capacity for it.
     pub(crate) fn revive(&mut self, group: GroupId, message: Delivered, changes: &mut Changes) {
         let sequence = message.sequence;
         let mut consumed_by = 0;
-        for other in self.groups.iter_mut() {
+        for other in self.cursors.iter_mut() {
             let id = other.id;
             if id == group || !other.needs(sequence) {
                 consumed_by += u16::from(id != group);
-            } else if other.cursor <= sequence {
+            } else if other.position <= sequence {
                 other.unread += 1;
                 // This group may have registered and parked while the message was absent.
                 changes.redelivered.push(id);
@@ -610,7 +611,7 @@ impl Ring {
     /// Records an undelivered message that could not be reinserted. The drop is recorded even with
     /// a single group, because a late group may take the lingering copy and requeue it too.
     pub(crate) fn record_lost(&mut self, group: GroupId, sequence: u64) {
-        self.groups.record_loss(group, 1);
+        self.cursors.record_loss(group, 1);
         self.dropped.record(sequence);
     }
 
@@ -626,20 +627,20 @@ impl Ring {
     /// received it, or are abandoned, count it as skipped.
     #[inline(always)]
     fn drop_live(&mut self, sequence: u64, changes: &mut Changes) {
-        self.groups.prepare_drop(&mut self.slots, sequence);
-        self.groups.for_each_awake(|group| {
-            if group.cursor <= sequence {
-                group.unread -= 1;
-                group.skipped += 1;
-            } else if let Some(attempts) = group.redeliveries.remove(&sequence) {
+        self.cursors.prepare_drop(&mut self.slots, sequence);
+        self.cursors.for_each_awake(|cursor| {
+            if cursor.position <= sequence {
+                cursor.unread -= 1;
+                cursor.skipped += 1;
+            } else if let Some(attempts) = cursor.redeliveries.remove(&sequence) {
                 // Without an attempt, its only response was never written.
-                group.skipped += u64::from(attempts == 0 || group.is_abandoned);
-                group.has_other_loss = true;
+                cursor.skipped += u64::from(attempts == 0 || cursor.is_abandoned);
+                cursor.has_other_loss = true;
             } else {
-                group.has_other_loss |= group.remove_lease(sequence).is_some();
+                cursor.has_other_loss |= cursor.remove_lease(sequence).is_some();
             }
         });
-        self.groups.has_losses |= !self.groups.is_empty();
+        self.cursors.has_losses |= !self.cursors.is_empty();
         changes.released += 1;
         changes.released_bytes += self.slots.free_live(sequence);
     }
@@ -660,10 +661,10 @@ impl Ring {
         self.reset_below = tail;
         garbage.add(self.expiring.len(), std::mem::take(&mut self.expiring).into_iter());
         self.next_lease_end = MonoTime::NEVER;
-        for group in self.groups.iter_mut() {
-            group.reset(tail, garbage);
+        for cursor in self.cursors.iter_mut() {
+            cursor.reset(tail, garbage);
         }
-        self.groups.has_losses = true;
+        self.cursors.has_losses = true;
     }
 
     pub(crate) fn next_lease_end(&self) -> MonoTime {
@@ -682,7 +683,7 @@ impl Ring {
         let is_lingering = |sequence: &u64| {
             self.slots.get(*sequence).is_some_and(|slot| slot.state == SlotState::Lingering)
         };
-        let held = self.groups.iter().flat_map(Group::held).filter(is_lingering);
+        let held = self.cursors.iter().flat_map(Cursor::held).filter(is_lingering);
         held.collect::<BTreeSet<u64>>().len() as u64
     }
 
@@ -690,7 +691,7 @@ impl Ring {
     pub(crate) fn is_idle(&self) -> bool {
         self.slots.live() == 0
             && self.expiring.is_empty()
-            && !self.groups.iter().any(Group::is_busy)
+            && !self.cursors.iter().any(Cursor::is_busy)
     }
 
     pub(crate) fn can_shrink(&self) -> bool {
@@ -703,32 +704,32 @@ impl Ring {
             return Progress::OutOfSteps;
         }
         self.slots.shrink();
-        self.groups.iter_mut().for_each(Group::shrink);
+        self.cursors.iter_mut().for_each(Cursor::shrink);
         Progress::Finished
     }
 
     /// A group's backlog: live messages that are unread or awaiting redelivery.
-    pub(crate) fn pending(&self, group: &Group) -> u64 {
-        let uncertain = group.redeliveries.range(..self.live_redeliveries_from);
+    pub(crate) fn pending(&self, cursor: &Cursor) -> u64 {
+        let uncertain = cursor.redeliveries.range(..self.live_redeliveries_from);
         let retired = uncertain.filter(|&(&sequence, _)| !self.slots.is_live(sequence));
-        group.unread + (group.redeliveries.len() - retired.count()) as u64
+        cursor.unread + (cursor.redeliveries.len() - retired.count()) as u64
     }
 
     /// Verifies the counters against a full scan. Used by tests.
     pub(crate) fn check(&self) {
         self.slots.check();
-        for group in self.groups.iter() {
+        for cursor in self.cursors.iter() {
             let mut unread = 0;
-            let mut from = group.cursor;
+            let mut from = cursor.position;
             while let Some(sequence) = self.slots.next_stored(from) {
                 let slot = self.slots.get(sequence).expect("message is stored");
                 unread += u64::from(slot.state != SlotState::Lingering);
                 from = sequence + 1;
             }
-            assert!(group.is_dormant || group.unread == unread, "unread of {:?}", group.id);
-            assert!(group.skipped == 0 && !group.has_other_loss, "a loss is not published");
-            for &sequence in group.redeliveries.keys() {
-                assert!(group.lease(sequence).is_none() && sequence < group.cursor);
+            assert!(cursor.is_dormant || cursor.unread == unread, "unread of {:?}", cursor.id);
+            assert!(cursor.skipped == 0 && !cursor.has_other_loss, "a loss is not published");
+            for &sequence in cursor.redeliveries.keys() {
+                assert!(cursor.lease(sequence).is_none() && sequence < cursor.position);
                 assert!(sequence < self.live_redeliveries_from || self.slots.is_live(sequence));
             }
         }
@@ -740,7 +741,7 @@ impl Ring {
                 let done = self.count_consumed(sequence);
                 if !self.recount.contains(&sequence) {
                     assert_eq!(consumed_by, done, "consumers of {sequence}");
-                    assert!(done < self.group_count() || self.groups.is_empty());
+                    assert!(done < self.cursor_count() || self.cursors.is_empty());
                 }
             }
             from = sequence + 1;

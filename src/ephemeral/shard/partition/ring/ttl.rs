@@ -110,18 +110,18 @@ impl Ring {
         );
         let live = Vec::from_iter(due.iter().filter(|&&sequence| self.slots.is_live(sequence)));
         let mut leases = vec![0; due.len()];
-        let mut slowest_cursor = None;
-        self.groups.for_each_awake(|group| {
-            slowest_cursor = Some(group.cursor.min(slowest_cursor.unwrap_or(u64::MAX)));
-            if group.lease_count() > 0 {
-                let read = due.iter().take_while(|&&sequence| sequence < group.cursor);
+        let mut slowest_position = None;
+        self.cursors.for_each_awake(|cursor| {
+            slowest_position = Some(cursor.position.min(slowest_position.unwrap_or(u64::MAX)));
+            if cursor.lease_count() > 0 {
+                let read = due.iter().take_while(|&&sequence| sequence < cursor.position);
                 for (&sequence, leases) in read.zip(&mut leases) {
-                    *leases += u32::from(group.lease(sequence).is_some());
+                    *leases += u32::from(cursor.lease(sequence).is_some());
                 }
             }
-            let unread = live.len() - live.partition_point(|&&sequence| sequence < group.cursor);
-            group.unread -= unread as u64;
-            group.skipped += unread as u64;
+            let unread = live.len() - live.partition_point(|&&sequence| sequence < cursor.position);
+            cursor.unread -= unread as u64;
+            cursor.skipped += unread as u64;
         });
         let mut undelivered = 0;
         for (sequence, leases) in due.into_iter().zip(leases) {
@@ -129,8 +129,9 @@ impl Ring {
             let is_unconsumed = matches!(state, SlotState::Live { consumed_by: 0, .. });
             undelivered += u32::from(is_unconsumed && leases == 0);
             let missed = state != SlotState::Lingering
-                && (sequence >= slowest_cursor.unwrap_or(0) || self.is_needed_by_dormant(sequence));
-            self.groups.prepare_drop(&mut self.slots, sequence);
+                && (sequence >= slowest_position.unwrap_or(0)
+                    || self.is_needed_by_dormant(sequence));
+            self.cursors.prepare_drop(&mut self.slots, sequence);
             self.free_expired(sequence, leases, missed, changes);
         }
         undelivered

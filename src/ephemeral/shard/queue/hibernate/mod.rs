@@ -16,7 +16,7 @@ use crate::registry::SharedQueue;
 use crate::shard::Shard;
 use crate::shard::cleanup::deadlines::DeadlineKind;
 use crate::shard::keys::{HibernatedId, QueueId};
-use crate::shard::partition::{Group, Ring, RingCheckpoint};
+use crate::shard::partition::{Cursor, Ring, RingCheckpoint};
 use crate::types::GroupId;
 use queen_types::MonoTime;
 
@@ -30,7 +30,7 @@ pub(crate) struct HibernatedQueue {
     pub(crate) cursors: u32,
     /// Whether the queue's first group has named the ring.
     is_named: bool,
-    /// `Group::has_gap` of that cursor.
+    /// `Cursor::has_gap` of that cursor.
     has_gap: bool,
     /// See `LocalQueue::collects`.
     collects: bool,
@@ -52,7 +52,7 @@ fn first_group(queue: &LocalQueue) -> Option<GroupId> {
 
 /// Whether a [`HibernatedQueue`] can represent the ring and its cursors.
 fn can_restore(queue: &LocalQueue, ring: &Ring) -> bool {
-    let mut named = ring.groups.iter().filter(|cursor| cursor.is_named());
+    let mut named = ring.cursors.iter().filter(|cursor| cursor.is_named());
     ring.checkpoint().is_some()
         && named.all(|it| Some(it.id) == first_group(queue) && it.named_at == ring.touched)
 }
@@ -124,9 +124,9 @@ impl Shard {
                 None if self.collection_at(queue.shared.touched()) <= now => now,
                 None => queue.shared.touched(),
             },
-            cursors: ring.as_ref().map_or(0, |ring| ring.groups.len() as u32),
-            is_named: ring.as_ref().is_some_and(|ring| ring.groups.iter().any(Group::is_named)),
-            has_gap: ring.as_ref().is_some_and(|ring| ring.groups.iter().any(|it| it.has_gap)),
+            cursors: ring.as_ref().map_or(0, |ring| ring.cursors.len() as u32),
+            is_named: ring.as_ref().is_some_and(|ring| ring.cursors.iter().any(Cursor::is_named)),
+            has_gap: ring.as_ref().is_some_and(|ring| ring.cursors.iter().any(|it| it.has_gap)),
             collects: queue.collects,
             shared: queue.shared,
             ring: ring.map(|ring| HibernatedRing {
@@ -148,7 +148,7 @@ impl Shard {
         self.publish_oldest(key);
         if let Some(ring) = self.queues[key].partitions.only() {
             self.index_by_expiry(ring, MonoTime::NEVER);
-            for cursor in self.rings[ring].groups.iter_mut() {
+            for cursor in self.rings[ring].cursors.iter_mut() {
                 self.queues[key].groups[cursor.id].set_has_stored_deliveries(cursor, false);
             }
         }
@@ -190,14 +190,14 @@ impl Shard {
             self.overhead.add_storage(&self.queues[key].shared, -(partition.len() as i64));
             ring.touched = hibernated.touched;
             let queue = &mut self.queues[key];
-            queue.wildcard_groups.iter().for_each(|&group| ring.add_group(group));
+            queue.wildcard_groups.iter().for_each(|&group| ring.add_cursor(group));
             if let Some(group) = first_group(queue).filter(|_| hibernated.is_named) {
-                ring.add_group(group);
-                ring.groups[group].named_at = ring.touched;
-                ring.groups[group].has_gap = hibernated.has_gap;
+                ring.add_cursor(group);
+                ring.cursors[group].named_at = ring.touched;
+                ring.cursors[group].has_gap = hibernated.has_gap;
             }
             self.overhead.update_ring(&queue.shared, &mut ring);
-            self.registry.update_cursors(hibernated.cursors as usize, ring.groups.len());
+            self.registry.update_cursors(hibernated.cursors as usize, ring.cursors.len());
             let ring = self.rings.insert(ring);
             queue.partitions.insert(partition, ring);
             self.review_cursors(now, ring);

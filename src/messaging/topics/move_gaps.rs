@@ -1,14 +1,14 @@
-//! Decides when the topics that have moved to this broker need another gap.
+//! Decides when the topics and queues that have moved to this broker need another gap.
 //!
-//! Brokers adopt a placement at different times, so a topic's former owner may accept messages after
-//! its subscribers have left. A gap therefore follows when the census shows that every broker has
+//! Brokers adopt a placement at different times, so a former owner may accept messages after
+//! the consumers have left. A gap therefore follows when the census shows that every broker has
 //! adopted the placement. An owner that was evicted or excluded takes no part in the census. It
 //! normally learns of its removal within [`REPEAT_MS`], and at the latest when it joins again, so a
 //! gap follows at both times.
 
 use std::sync::Arc;
 
-use queen_types::{BrokerNumber, MonoTime, Placement, PlacementKey};
+use queen_types::{BrokerNumber, MonoTime, MovedQueues, Placement};
 
 const REPEAT_MS: u64 = 5_000;
 
@@ -29,14 +29,14 @@ impl MoveGaps {
         self.repeat_at.unwrap_or(MonoTime::NEVER)
     }
 
-    /// If a gap is due, returns a test for the topics that need it. `is_adopted` is the result of the
+    /// If a gap is due, returns the topics and queues that need it. `is_adopted` is the result of the
     /// census for `placement`.
     pub(crate) fn poll(
         &mut self,
         now: MonoTime,
         placement: &Arc<Placement>,
         is_adopted: bool,
-    ) -> Option<impl Fn(PlacementKey) -> bool + use<>> {
+    ) -> Option<MovedQueues> {
         if self.current != *placement {
             self.follow(now, placement);
         }
@@ -46,12 +46,12 @@ impl MoveGaps {
         } else if !has_census_ended {
             return None;
         }
-        let (previous, current) = (self.settled.clone(), Arc::clone(placement));
+        let moved = MovedQueues { settled: self.settled.clone(), current: Arc::clone(placement) };
         if !self.awaits_census && !self.awaits_lost_owner {
             self.settled = Some(Arc::clone(placement));
             self.repeat_at = None;
         }
-        Some(move |key| previous.as_ref().is_none_or(|previous| !previous.keeps(&current, key)))
+        Some(moved)
     }
 
     fn follow(&mut self, now: MonoTime, next: &Arc<Placement>) {
@@ -75,7 +75,7 @@ impl MoveGaps {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use queen_types::TenantId;
+    use queen_types::{PlacementKey, TenantId};
 
     /// Which of broker 1's topics get a gap.
     fn poll(
@@ -90,12 +90,13 @@ mod tests {
             last_joined: *owners.last().unwrap(),
             incarnations: owners.iter().map(|&owner| (owner, owner as u64)).collect(),
         });
-        let Some(needs_gap) = gaps.poll(MonoTime::ZERO.after_ms(ms), &placement, is_adopted) else {
+        let Some(moved) = gaps.poll(MonoTime::ZERO.after_ms(ms), &placement, is_adopted) else {
             return "none";
         };
         let keys =
             (0..100).map(|number| PlacementKey::new(TenantId::DEFAULT, &format!("q{number}")));
-        let results = Vec::from_iter(keys.filter(|&key| placement.owns(key)).map(needs_gap));
+        let results =
+            Vec::from_iter(keys.filter(|&key| placement.owns(key)).map(|key| moved.contains(key)));
         match (results.contains(&true), results.contains(&false)) {
             (true, true) => "moved",
             (true, false) => "all",

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use queen_types::BrokerNumber;
+use queen_types::{BrokerNumber, Placement, PlacementKey, TenantId};
 
 use super::*;
 use crate::support::broker::free_port;
@@ -138,6 +138,45 @@ fn isolated_leader_is_replaced_and_joins_again() {
     let forwarded = isolated.sample("queen_ephemeral_forwarded_total");
     wait_until_served(&name_with_owners(4, 2, 4), second, isolated);
     assert_eq!(isolated.sample("queen_ephemeral_forwarded_total"), forwarded, "it is an owner");
+}
+
+#[test]
+fn cache_gets_a_gap_for_the_pushes_that_a_partitioned_owner_accepts() {
+    let (database, database_link) = (Database::create(), Link::start());
+    database_link.set_target(database.port());
+    let third_url = database.proxy_url(database_link.port);
+    let network = Network(Vec::from_iter((0..3).map(|_| Link::start())));
+    let cluster = Cluster::start_on(database, |index, builder| {
+        let builder = if index == 2 { builder.set("DATABASE_URL", &third_url) } else { builder };
+        builder.set("QUEEN_SHARDS", 3).start_behind(&network.0[index])
+    });
+    let Cluster { brokers: [first, second, old_owner], .. } = &cluster.connected();
+    // The old owner rejoins as member 4, and that does not move the queue again.
+    let later = Placement { owners: vec![1, 2, 4], ..Placement::default() };
+    let stays =
+        |name: &String| later.remote_owner(PlacementKey::new(TenantId::DEFAULT, name)) == Some(1);
+    let name = std::iter::repeat_with(|| name_with_owners(3, 1, 3)).find(stays).unwrap();
+
+    database_link.set_blocked(true);
+    network.separate(3, 1);
+    network.separate(3, 2);
+    wait_until_served(&name, first, second);
+    let caches = ["group=all", "group=one&partition=a", "group=one&partition=b"];
+    let has_gap = |cache: &str, wait_ms: u32| {
+        let queue = second.queue_named(&name);
+        let query = format!("{cache}&autoAck=true&gaps=true&wait=true&timeout={wait_ms}");
+        queue.get(&queue.pop_target(&query)).expect(200)["gap"] == true
+    };
+    assert!(caches.iter().all(|cache| has_gap(cache, 1)), "the first pop has a gap");
+    for partition in ["a", "b"] {
+        old_owner.queue_named(&name).try_push(Some(partition), &numbers(0..1)).expect(201);
+    }
+
+    database_link.set_blocked(false);
+    network.0.iter().for_each(|link| link.restore_dialers());
+    for cache in caches {
+        eventually(&format!("{cache} gets a gap"), || has_gap(cache, 1_000));
+    }
 }
 
 #[test]

@@ -199,7 +199,58 @@ fn move_is_reported() {
         move_to(&mut cache.broker, 2);
         assert_eq!(cache.gap_of(id), Some(true));
         move_to(&mut cache.broker, 1);
+        // The end of the census gives a further gap to a cache that has already returned.
+        cache.broker.sleep(1);
         cache.assert_one_gap();
+    }
+}
+
+/// Adds a member that owns no queue and never takes part in the census, and waits for the gap that
+/// is due without it.
+fn change_membership(broker: &mut Broker) {
+    let (owners, local, incarnations) = (vec![1], Some(1), vec![(1, 1), (2, 2)]);
+    broker.mesh.registry.set_placement(Placement { owners, local, incarnations, last_joined: 2 });
+    for core in &mut broker.mesh.cores {
+        while core.process_moves(broker.mesh.now) {}
+    }
+    broker.sleep(5_001);
+}
+
+#[test]
+fn later_gap_of_a_move_is_reported_without_skipping_a_message() {
+    for is_waiting in [false, true] {
+        for mut cache in caches("{}") {
+            let id = is_waiting.then(|| cache.park());
+            change_membership(&mut cache.broker);
+            match id {
+                Some(id) => assert_eq!(cache.gap_of(id), Some(true), "{:?}", cache.pop),
+                None => cache.assert_one_gap(),
+            }
+            cache.broker.sleep(60_000);
+            assert!(!cache.poll().gap, "{:?}", cache.pop);
+            cache.push(None);
+            assert_eq!(cache.broker.backlog("cache"), Some((1, 0)));
+        }
+    }
+}
+
+#[test]
+fn later_gap_of_a_move_is_reported_in_each_named_partition() {
+    let rooms = Vec::from_iter((0..2_000).map(|number| number.to_string()));
+    for mut broker in brokers() {
+        let poll = |broker: &mut Broker, room: &str| {
+            broker.popped(Pop { gaps: true, ..pop("q", Some(room), "cache") })
+        };
+        for room in &rooms {
+            poll(&mut broker, room);
+            broker.push("q", room, small(1)).unwrap();
+        }
+        change_membership(&mut broker);
+        for room in &rooms {
+            let popped = poll(&mut broker, room);
+            assert!(popped.gap && popped.messages.len() == 1 && !poll(&mut broker, room).gap);
+        }
+        broker.check();
     }
 }
 

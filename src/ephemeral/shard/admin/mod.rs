@@ -88,11 +88,7 @@ impl Shard {
         if after.ttl_ms != before.ttl_ms {
             self.refresh_rings(event, queue);
         }
-        for ring in self.rings_to_update_now(queue) {
-            self.sync_ring(ring);
-            self.publish_ring_use(event.now, ring);
-            self.arm_ring(event.now, ring);
-        }
+        self.sync_rings(event.now, queue);
         self.update_unused_timer(event.now, queue);
         self.publish_oldest(queue);
         // Always republish: pops may have parked under intermediate options that this shard never
@@ -134,11 +130,7 @@ impl Shard {
         local.version += 1;
         local.reset_version = local.version;
         local.by_age_version = local.version;
-        for ring in self.rings_to_update_now(queue) {
-            self.sync_ring(ring);
-            self.publish_ring_use(now, ring);
-            self.arm_ring(now, ring);
-        }
+        self.sync_rings(now, queue);
         self.publish_oldest(queue);
         self.mark_window_dirty(queue);
         let local = &mut self.queues[queue];
@@ -167,6 +159,15 @@ impl Shard {
         }
         let reply = Reply::Deleted { deleted: true, declared };
         self.broadcast_op(event, request_id, &shared, &ShardOp::Delete, reply)
+    }
+
+    /// Applies a new version of a queue to its rings, or leaves that to a sweep.
+    pub(crate) fn sync_rings(&mut self, now: MonoTime, queue: QueueId) {
+        for ring in self.rings_to_update_now(queue) {
+            self.sync_ring(ring);
+            self.publish_ring_use(now, ring);
+            self.arm_ring(now, ring);
+        }
     }
 
     /// Does a bounded amount of expiry on a queue's rings, and schedules the rest.

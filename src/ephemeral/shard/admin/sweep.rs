@@ -3,7 +3,7 @@
 //!
 //! [`Shard::rings_to_update_now`] starts a sweep, and `Shard::run_due` runs one slice per call.
 //!
-//! A reset, a new TTL, or a new or deleted group takes effect at once, by incrementing
+//! A reset, a gap, a new TTL, or a new or deleted group takes effect at once, by incrementing
 //! `LocalQueue::version`. [`Shard::sync_ring`] applies it to a ring before that ring is next used,
 //! and a *sweep* visits the remaining ones. Sweeps also measure depth and free deleted queues. A
 //! whole-queue command replies after its sweep. Small queues are updated at once, without a sweep.
@@ -20,7 +20,7 @@ use crate::types::{ShardOp, ShardOpResult};
 use queen_types::{MonoTime, limits};
 
 /// The cost of visiting a ring, in the unit of [`limits::EXPIRE_STEP_MAX`].
-const RING_VISIT_STEPS: usize = 32;
+pub(crate) const RING_VISIT_STEPS: usize = 32;
 
 /// Messages that can be freed in bulk for the cost of one step.
 const MESSAGES_PER_STEP: usize = 16;
@@ -140,6 +140,9 @@ impl Shard {
                 changes.dropped.abandoned += ring.slots.live();
             }
             ring.reset(&mut changes, &mut self.garbage);
+        }
+        if seen < local.gap_version {
+            ring.cursors.record_possible_loss();
         }
         let known = ring.cursors.len();
         let touched = ring.touched;

@@ -42,6 +42,7 @@ impl Shard {
     pub fn run_due(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
         let event = &mut Event::new(now, effects);
         self.continue_rematch(event);
+        self.continue_move_scan(event.now);
         self.continue_sweep(event);
         self.continue_reclaiming(event);
         if let Some(tenant) =

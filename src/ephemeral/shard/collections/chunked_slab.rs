@@ -40,6 +40,11 @@ impl<K: SlabKey, T> ChunkedSlab<K, T> {
         self.count
     }
 
+    /// All raw keys are below this.
+    pub(crate) fn key_end(&self) -> u32 {
+        (self.chunks.len() * CHUNK_ENTRIES) as u32
+    }
+
     /// Inserts a value and returns its key.
     pub(crate) fn insert(&mut self, value: T) -> K {
         if self.non_full_chunks.is_empty() {

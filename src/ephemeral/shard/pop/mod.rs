@@ -6,6 +6,7 @@
 
 mod cross_shard_pop;
 mod gaps;
+pub(super) mod moves;
 mod response_size;
 mod settle;
 

@@ -138,6 +138,8 @@ pub(crate) struct LocalQueue {
     pub(crate) swept_version: u64,
     /// The version of the last reset.
     pub(crate) reset_version: u64,
+    /// The version of the last gap after a move.
+    pub(crate) gap_version: u64,
     /// Messages that resets have removed but not reported yet.
     pub(crate) reset_dropped: u64,
     /// Messages pushed before this time have expired under an earlier TTL.
@@ -183,6 +185,7 @@ impl LocalQueue {
             version: 0,
             swept_version: 0,
             reset_version: 0,
+            gap_version: 0,
             reset_dropped: 0,
             expired_before: MonoTime::ZERO,
             is_sweeping: false,

@@ -31,7 +31,7 @@ pub(crate) struct HibernatedQueue {
     /// Whether the queue's first group has named the ring.
     is_named: bool,
     /// `Cursor::has_gap` of that cursor.
-    has_gap: bool,
+    pub(crate) has_gap: bool,
     /// See `LocalQueue::collects`.
     collects: bool,
 }
@@ -134,6 +134,7 @@ impl Shard {
                 partition: ring.partition,
             }),
         });
+        self.set_hibernated_gaps(hibernated);
         let entry = &self.hibernated[hibernated];
         let before = QueueKey::Active(key);
         let after = QueueKey::Hibernated(hibernated);

@@ -10,7 +10,7 @@ use crate::types::{
     Command, Configure, Incarnation, Policy, Pop, Popped, Push, Pushed, QueueOptions, Reply,
     WindowBuffer,
 };
-use queen_types::{GroupName, PartitionName, QueueName, RequestId, TenantId};
+use queen_types::{GroupName, MovedQueues, PartitionName, QueueName, RequestId, TenantId};
 
 const IDLE_MS: u64 = 300_000;
 const HOME_PARTITION: &str = "Default";
@@ -32,10 +32,17 @@ struct PopParams {
     wait_ms: Option<u64>,
     auto_ack: bool,
     batch: u32,
+    gaps: bool,
 }
 
-const ANY: PopParams =
-    PopParams { partition: None, group: WORKERS, wait_ms: None, auto_ack: true, batch: 10 };
+const ANY: PopParams = PopParams {
+    partition: None,
+    group: WORKERS,
+    wait_ms: None,
+    auto_ack: true,
+    batch: 10,
+    gaps: false,
+};
 
 fn texts(popped: &Popped) -> Vec<String> {
     let payloads = popped.messages.iter().map(|message| &message.payload);
@@ -182,7 +189,7 @@ impl Shards {
             batch: params.batch,
             wait_ms: params.wait_ms,
             since: None,
-            gaps: false,
+            gaps: params.gaps,
             transient: false,
             auto_ack: params.auto_ack,
         });
@@ -599,5 +606,38 @@ fn queue_churn_leaks_nothing() {
         assert!(shards.shards.iter().all(|shard| shard.next_deadline().is_none()));
         let registry = &shards.shards[0].registry;
         assert_eq!((registry.queue_count(), registry.cursors()), (0, 0));
+    }
+}
+
+#[test]
+fn gap_after_a_move_reaches_queues_that_hibernate_or_wake_during_the_scan() {
+    let names = Vec::from_iter((0..1_200).map(|number| &*format!("inbox.{number}").leak()));
+    let poll = |shards: &mut Shards, index: usize| {
+        shards.name = names[index];
+        let partition = index.is_multiple_of(2).then_some("room");
+        let request_id = shards.start_pop(PopParams { partition, gaps: true, ..ANY });
+        shards.popped(request_id).expect("immediate reply").gap
+    };
+    let mut shards = Shards::new(1, 0);
+    (0..600).for_each(|index| _ = poll(&mut shards, index));
+    shards.advance_to(1_000);
+    (600..1_200).for_each(|index| _ = poll(&mut shards, index));
+    assert_eq!(shards.queues(0), (600, 600));
+
+    shards.shards[0].set_gaps(MovedQueues { settled: None, current: Arc::default() });
+    let step = |shards: &mut Shards| shards.with_shard(0, |it, now, out| it.run_due(now, out));
+    step(&mut shards);
+    assert!(poll(&mut shards, 0) && !poll(&mut shards, 599), "one step visits only some queues");
+    (0..5).for_each(|_| step(&mut shards));
+    assert_eq!(shards.queues(0), (602, 598));
+    // Some active queues now hibernate before the scan reaches them.
+    shards.at_ms = 2_000;
+    let active = Vec::from_iter(shards.shards[0].queues.iter().map(|(key, _)| key));
+    let now = shards.now();
+    assert!(active[300..].iter().all(|&key| shards.shards[0].hibernate(now, key)));
+    shards.advance_to(3_000);
+    assert_eq!(shards.queues(0), (0, 1_200));
+    for index in 1..1_200 {
+        assert_eq!([(); 2].map(|()| poll(&mut shards, index)), [true, false], "{index}");
     }
 }

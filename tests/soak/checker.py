@@ -8,6 +8,7 @@ from 0. A publisher or producer starts a new series after any outcome that leave
 import collections
 import functools
 import time
+from dataclasses import dataclass, field
 
 import orjson
 
@@ -15,6 +16,7 @@ CALL_KINDS = ["call", "large", "stream", "cancel"]
 QUEUE_KINDS = ["inbox", "rooms", "presence", "caches", "visitors", "unread"]
 EVENT_KINDS = ["event push", "event pop"]
 JOB_KINDS = ["pushed", "leased", "worked", "acked", "retry", "step", "attempt"]
+CACHE_KINDS = ["invalidated", "cleared", "evicted"]
 OTHER_KINDS = ["ran", "broken", "hung", "publish", "message", "gap", "gaps_rejected", "event"]
 NOT_RUN = {"no_responders", "service_overloaded", "unavailable"}
 MAY_HAVE_RUN = {"worker_lost", "timeout", "outcome_unknown"}
@@ -57,6 +59,14 @@ class RecentSet:
         return item in self.new or item in self.old
 
 
+@dataclass
+class Cache:
+    """One cache of caches.py."""
+
+    cleared_at: list = field(default_factory=list)
+    evicted: RecentSet = field(default_factory=lambda: RecentSet(5_000))
+
+
 class Checker:
     def __init__(self, path, violation):
         self.history, self.partial_line = open(path, "rb"), b""
@@ -80,10 +90,13 @@ class Checker:
         self.steps = []  # The keys of the accepted jobs of queues.py and queues.mjs.
         self.events = set()  # Client and id, for each message of an ephemeral subscriber.
         self.missing = collections.defaultdict(dict)  # Client and queue -> id -> when it was overtaken.
+        self.caches = collections.defaultdict(dict)  # Queue -> client and lane -> Cache.
+        # The queue, key and start of each accepted push, and when the cluster was next complete.
+        self.unsettled_keys, self.settled_keys = [], collections.deque()
         self.is_upgraded = False  # Whether all brokers run the new release.
         self.handlers = {kind: functools.partial(self.on_call, kind) for kind in CALL_KINDS}
         self.handlers |= {kind: functools.partial(self.on_queue, kind) for kind in QUEUE_KINDS + EVENT_KINDS}
-        for kind in JOB_KINDS + OTHER_KINDS:
+        for kind in JOB_KINDS + CACHE_KINDS + OTHER_KINDS:
             self.handlers[kind] = getattr(self, f"on_{kind}")
 
     def read(self):
@@ -101,6 +114,7 @@ class Checker:
         self.check_progress()
         self.check_last_messages()
         self.check_owed_gaps()
+        self.check_caches()
 
     def succeed(self, client, kind, lane, count=1):
         self.totals[kind, language(client)] += count
@@ -215,7 +229,8 @@ class Checker:
             self.on_gap(client, queue)
 
     def on_event(self, client, queue, id):
-        """A stopping broker requeues the messages of the pops that it has relayed, so those can be late."""
+        """A stopping broker requeues the messages of the pops that it has relayed, so those can be late.
+        An owner of 0.6.0 gives no gap after that of the move, so this accepts one from before the loss."""
         self.succeed(client, "event", queue)
         if (client, id) in self.events:
             self.violation(f"{client} received {id} twice")
@@ -262,6 +277,38 @@ class Checker:
                 for client, (last, gaps) in self.received[series].items():
                     if client in self.progress and last < n and gaps == self.gaps[client, topic]:
                         self.violation(f"{client} received neither {series}/{n} nor a gap")
+
+    def on_invalidated(self, client, queue, key, started_at):
+        self.succeed(client, "invalidated", queue)
+        self.unsettled_keys.append((queue, key, started_at))
+
+    def on_cleared(self, client, queue, lane, at, cause):
+        self.totals[f"cleared: {cause}", language(client)] += 1
+        self.caches[queue].setdefault((client, lane), Cache()).cleared_at.append(at)
+        if cause == "gap" and at > self.moved_at + DELIVERY_S:
+            self.violation(f"{client} got a gap in {queue} without a change of membership")
+
+    def on_evicted(self, client, queue, lane, keys):
+        self.succeed(client, "evicted", (queue, lane), len(keys))
+        for key in keys:
+            if key in (evicted := self.caches[queue][client, lane].evicted):
+                self.violation(f"{client} received {key} twice in {queue}")
+            evicted.add(key)
+
+    def check_caches(self):
+        """A cache that misses a key must clear itself after that push, and by the time that every broker has
+        rejoined. Neither an earlier gap counts, nor that of the next fault."""
+        if self.moved_at <= self.now:
+            self.settled_keys += [(self.now, *push) for push in self.unsettled_keys]
+            self.unsettled_keys.clear()
+        while self.settled_keys and self.settled_keys[0][0] + DELIVERY_S < self.now:
+            settled_at, queue, key, started_at = self.settled_keys.popleft()
+            for (client, lane), cache in self.caches[queue].items():
+                if client not in self.progress or key in cache.evicted or cache.cleared_at[0] > started_at:
+                    continue
+                self.totals["missed keys", language(client)] += 1
+                if not any(started_at < at < settled_at + RECOVERY_S for at in cache.cleared_at):
+                    self.violation(f"cache {lane} of {client} got neither {key} in {queue} nor a later gap")
 
     def on_pushed(self, client, tenant, ids, statuses):
         self.succeed(client, "pushed", tenant, len(ids))

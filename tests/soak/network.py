@@ -2,9 +2,12 @@
 
 Each broker has a network namespace. The private namespace in which run.sh starts this process
 routes between them, so a rule here drops packets without telling either broker. The clients still
-reach every broker, and the brokers reach PostgreSQL through its Unix socket.
+reach every broker. The brokers reach PostgreSQL through its Unix socket, two of them by a relay
+that can be frozen.
 """
 
+import os
+import signal
 import subprocess
 from pathlib import Path
 
@@ -22,6 +25,12 @@ class Loopback:
     def command_prefix(self, index):
         return []
 
+    def database_directory(self, index):
+        return os.environ["PG_HOST"]
+
+    def close(self):
+        pass
+
 
 class RoutedNetwork:
     def __init__(self):
@@ -38,6 +47,22 @@ class RoutedNetwork:
             ip(f"-n {host} address add {self.address(index)}/24 dev eth0")
             ip(f"-n {host} route add default via {gateway}")
         self.rules = []
+        self.relays = {index: self.start_relay(index) for index in [1, 2]}
+
+    def start_relay(self, index):
+        Path(self.database_directory(index)).mkdir()
+        listener, server = (f"{self.database_directory(each)}/.s.PGSQL.5432" for each in [index, 0])
+        return subprocess.Popen(["socat", f"UNIX-LISTEN:{listener},fork", f"UNIX-CONNECT:{server}"], start_new_session=True)
+
+    def database_directory(self, index):
+        return f"/run/relay{index}" if index else os.environ["PG_HOST"]
+
+    def cut_database(self, index):
+        os.killpg(self.relays[index].pid, signal.SIGSTOP)
+
+    def close(self):
+        for relay in self.relays.values():
+            os.killpg(relay.pid, signal.SIGKILL)
 
     def address(self, index):
         return f"10.0.{index}.2"
@@ -51,5 +76,7 @@ class RoutedNetwork:
             ip(f"rule add {self.rules[-1]}")
 
     def heal(self):
+        for relay in self.relays.values():
+            os.killpg(relay.pid, signal.SIGCONT)
         while self.rules:
             ip(f"rule delete {self.rules.pop()}")

@@ -13,11 +13,11 @@ import json
 import logging
 import os
 import random
-import re
 import sys
 import time
 from functools import partial
 
+from plain_http import TENANT, Connection, HttpError
 from queen_rpc import Client, QueenError
 
 SLOTS = 4
@@ -27,7 +27,6 @@ CANCELLED_TIMEOUT_S = 60
 INBOX_TIMEOUT_MS = 5000
 # For each broker. Inboxes must be created faster than their idle time removes them.
 INBOX_LANES = 16
-TENANT = "00000000-0000-0000-0000-000000000001"
 
 name, *urls = sys.argv[1:]
 stopping = asyncio.Event()
@@ -36,45 +35,6 @@ barriers = collections.defaultdict(lambda: (asyncio.Event(), []))
 
 def record(*event):
     os.write(1, f"\n{json.dumps([name, [event]])}\n".encode())
-
-
-class HttpError(Exception):
-    def __init__(self, code):
-        self.code = code
-
-
-class Connection:
-    """A minimal HTTP client for the ephemeral routes. It repeats no request, and closes when cancelled."""
-
-    def __init__(self, url):
-        self.address, self.streams = url.removeprefix("http://").split(":"), None
-
-    async def send(self, path, body=None):
-        method, data = ("POST", json.dumps(body)) if body else ("GET", "")
-        headers = f"host: soak\r\nx-queen-tenant: {TENANT}\r\ncontent-length: {len(data)}"
-        streams, self.streams = self.streams, None
-        try:
-            reader, writer = streams = streams or await asyncio.open_connection(*self.address)
-            writer.write(f"{method} /api/v1/ephemeral/{path} HTTP/1.1\r\n{headers}\r\n\r\n{data}".encode())
-            head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
-            length = re.search(r"content-length: *(\d+)", head)
-            content = json.loads(await reader.readexactly(int(length[1]) if length else 0) or "{}")
-            self.streams = streams
-        except (OSError, EOFError):
-            raise HttpError("disconnected") from None
-        finally:
-            if streams and not self.streams:
-                streams[1].close()
-        if (status := int(head.split()[1])) >= 300:
-            raise HttpError(f"{status} {content.get('code')}: {content.get('error')}")
-        return content
-
-    async def push(self, queue, payload):
-        await self.send("push", {"queue": queue, "messages": [{"payload": payload}]})
-
-    async def pop(self, query):
-        popped = await self.send(f"pop?{query}&wait=true&autoAck=true")
-        return [message["payload"] for message in popped.get("messages", [])]
 
 
 async def repeat(kind, lane, operation):

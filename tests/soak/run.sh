@@ -57,7 +57,7 @@ if [ -n "$old_broker" ]; then
   upgrade=(--old-broker "$old_broker" --old-sources "$old_sources"
     --old-rust-client "${rust_client:-$old_sources/target/soak/debug/soak-client}")
 else
-  require_programs ip:iproute2 unshare:util-linux
+  require_programs ip:iproute2 unshare:util-linux socat
   private_network=(unshare --net --mount)
   if [ "$(id -u)" -ne 0 ]; then private_network+=(--map-root-user); fi
 fi

@@ -15,6 +15,7 @@ import time
 import urllib.request
 from pathlib import Path
 
+from caches import QUEUES as CACHE_QUEUES
 from checker import QUEUE_KINDS, RECOVERY_S, Checker
 from network import Loopback, RoutedNetwork
 
@@ -25,6 +26,8 @@ BROKER_FAULT_INTERVAL_S = 35
 EXCLUSION_TIMEOUT_S = 10
 # From the exclusion to the healing. It exceeds the checker's RECOVERY_S, after which calls must succeed.
 CUT_S = 20
+# It outlasts the gap that follows an exclusion by 5 s.
+PARTITION_S = 15
 # A broker that is excluded repeatedly waits up to 120 s.
 REJOIN_TIMEOUT_S = 140
 SAMPLE_INTERVAL_S = 5
@@ -57,6 +60,7 @@ STEP_LANES = [(kind, 0) for kind in ["step", "attempt: failed", "attempt: ok"]]
 OTHER_LANES = {
     "http": [("pushed", 0), ("popped", 0)],
     "patterns": [(kind, 0) for kind in ["broken", "hung", "cancel", *QUEUE_KINDS]],
+    "caches": [("invalidated", queue) for queue in CACHE_QUEUES],
     "python_queues": [*STEP_LANES, ("event", "events.0")],
     "javascript_queues": STEP_LANES,
 }
@@ -91,6 +95,7 @@ class Soak:
             "javascript": [self.options.node, sources / "tests/soak/client.mjs"],
             "http": [*python, sources / "tests/soak/jobs.py"],
             "patterns": [*python, sources / "tests/soak/patterns.py"],
+            "caches": [*python, sources / "tests/soak/caches.py"],
         }
 
     def elapsed_s(self):
@@ -118,6 +123,7 @@ class Soak:
     def start_broker(self, index):
         name = f"broker-{index}"
         own = {"PORT": str(self.options.port + index), "QUEEN_DATA_DIR": str(self.dir / name)}
+        own["PG_HOST"] = self.network.database_directory(index)
         env = os.environ | BROKER_ENV | own | {"QUEEN_BIND_ADDR": self.network.address(index)}
         self.brokers[index] = self.spawn(name, [*self.network.command_prefix(index), self.executable], env=env)
         deadline = time.monotonic() + 60
@@ -186,7 +192,7 @@ class Soak:
 
     def disturb_brokers(self):
         """Injects one fault at a time. Broker 0 never restarts and, as the oldest, is never excluded."""
-        actions = itertools.cycle(["cut", "kill", "isolate", "stop"])
+        actions = itertools.cycle(["partition", "cut", "kill", "isolate", "stop"])
         for action, delay_s in zip(actions, self.fault_delays(BROKER_FAULT_INTERVAL_S)):
             yield delay_s
             index = random.choice([1, 2])
@@ -196,6 +202,8 @@ class Soak:
                 yield from self.cut_links(index, [random.choice(peers)])
             elif action == "isolate":
                 yield from self.cut_links(index, peers)
+            elif action == "partition":
+                yield from self.partition(index, peers)
             else:
                 yield from self.restart_broker(index, action)
 
@@ -229,6 +237,19 @@ class Soak:
         checker.moved_at, checker.cut_broker = float("inf"), None
         yield from self.expect("the cluster is complete", self.is_cluster_complete, REJOIN_TIMEOUT_S)
         checker.moved_at = time.monotonic()
+
+    def partition(self, index, peers):
+        """That broker cannot learn of its exclusion, so it keeps serving its queues."""
+        self.say(f"cut broker {index} from {peers} and the database")
+        self.checker.moved_at = self.checker.fault_at["link fault"] = float("inf")
+        self.network.cut_database(index)
+        for peer in peers:
+            self.network.cut(index, peer)
+        yield PARTITION_S
+        self.say(f"heal the links of broker {index}")
+        self.network.heal()
+        yield from self.expect("the cluster is complete", self.is_cluster_complete, REJOIN_TIMEOUT_S)
+        self.checker.moved_at = self.checker.fault_at["link fault"] = time.monotonic()
 
     def expect(self, description, condition, timeout_s):
         deadline = time.monotonic() + timeout_s
@@ -302,8 +323,10 @@ class Soak:
         # Small enough for a subscriber to fall behind.
         self.request(0, "/api/v1/ephemeral/configure", b'{"queue":"topic.0","options":{"maxLength":100}}')
         presence = {"maxLength": 1000, "policy": "dropOldest", "ttlSeconds": 30}
-        for kind, lane in itertools.product(["presence", "visitors"], range(3)):
-            body = json.dumps({"queue": f"{kind}.{lane}", "options": presence})
+        declared = {f"{kind}.{lane}": presence for kind in ["presence", "visitors"] for lane in range(3)}
+        declared |= dict.fromkeys(CACHE_QUEUES, {"policy": "dropOldest", "groupExpiresMs": 60_000})
+        for queue, options in declared.items():
+            body = json.dumps({"queue": queue, "options": options})
             self.request(0, "/api/v1/ephemeral/configure", body.encode())
         for language in clients_per_language * list(self.commands):
             self.start_watched_client(language)
@@ -380,6 +403,8 @@ class RollingUpgrade(Soak):
 
     def client_commands(self, sources, rust_client):
         commands = super().client_commands(sources, rust_client)
+        # An owner of 0.6.0 does not give the gaps that this client needs.
+        del commands["caches"]
         for language, script in [("python", "queues.py"), ("javascript", "queues.mjs")]:
             *interpreter, _ = commands[language]
             commands[f"{language}_queues"] = [*interpreter, ROOT / "tests/soak" / script, sources]
@@ -448,6 +473,7 @@ def main():
         for process in soak.children:
             process.kill()
             process.wait()
+        soak.network.close()
     sys.exit(1 if soak.violations else 0)
 
 

@@ -10,9 +10,7 @@ use crate::shard::long_poll::waiters::RingSelector;
 use crate::shard::partition::Ring;
 use crate::shard::queue::lifecycle::RingOutcome;
 use crate::shard::{Effect, Shard};
-use crate::types::{
-    Ack, AckItem, AckOutcome, AckStatus, Delivered, GroupId, MessageId, Popped, Reply,
-};
+use crate::types::{Ack, AckOutcome, AckStatus, Delivered, GroupId, MessageId, Popped, Reply};
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 impl Shard {
@@ -38,62 +36,62 @@ impl Shard {
         );
         let incarnation = self.settings.incarnation.for_generation(generation);
         let mut outcomes = Vec::with_capacity(ack.acks.len());
-        for item in &ack.acks {
-            let outcome = match MessageId::parse(&item.id) {
-                None => AckOutcome::Unknown,
-                Some(id) if id.incarnation != incarnation => AckOutcome::Stale,
-                Some(id) => match (queue, group) {
-                    (Some(queue), Some(group)) => self.settle(event, queue, group, id, item),
-                    _ => AckOutcome::Unknown,
-                },
-            };
-            outcomes.push(outcome);
+        while let items @ [item, ..] = &ack.acks[outcomes.len()..] {
+            match (MessageId::parse(&item.id), queue.zip(group)) {
+                (Some(id), _) if id.incarnation != incarnation => outcomes.push(AckOutcome::Stale),
+                (Some(id), Some((queue, group)))
+                    if let Some(ring) = self.find_ring_of(queue, id.partition, group) =>
+                {
+                    let run = items.iter().map_while(|item| {
+                        let next = MessageId::parse(&item.id)?;
+                        let is_same_ring = next == MessageId { sequence: next.sequence, ..id };
+                        is_same_ring.then_some((next.sequence, item.status, item.attempts))
+                    });
+                    self.settle(event, ring, group, run, |outcome| outcomes.push(outcome));
+                }
+                _ => outcomes.push(AckOutcome::Unknown),
+            }
+        }
+        for (item, &outcome) in ack.acks.iter().zip(&outcomes) {
+            self.statistics.acked +=
+                u64::from(outcome == AckOutcome::Acked && item.status == AckStatus::Completed);
         }
         Ok(Reply::Acked(outcomes))
     }
 
-    fn settle(
-        &mut self,
-        event: &mut Event<'_>,
-        queue: QueueId,
-        group: GroupId,
-        id: MessageId<'_>,
-        item: &AckItem<'_>,
-    ) -> AckOutcome {
-        let Some(ring) = self.find_ring_of(queue, id.partition, group) else {
-            return AckOutcome::Unknown;
-        };
-        if let Some(attempts) = item.attempts
-            && let Some(lease) = self.rings[ring].cursors[group].lease(id.sequence)
-            && lease.attempts != attempts
-        {
-            return AckOutcome::Unknown;
-        }
-        let outcome = self.settle_lease(event, ring, group, id.sequence, item.status);
-        self.statistics.acked +=
-            u64::from(outcome == AckOutcome::Acked && item.status == AckStatus::Completed);
-        outcome
-    }
-
-    pub(crate) fn settle_lease(
+    /// Settles leases of one ring, each given by its sequence, its new status and the attempts that it
+    /// must have. They share one update of the counters that all cores write, which frees their room.
+    /// Stops after a redelivery, so that a waiter gets that before the next lease is settled.
+    pub(crate) fn settle(
         &mut self,
         event: &mut Event<'_>,
         ring: RingId,
         group: GroupId,
-        sequence: u64,
-        status: AckStatus,
-    ) -> AckOutcome {
-        let ring_options = self.ring_options(self.rings[ring].queue);
-        let RingOutcome { value: outcome, redelivered } = self.with_ring(ring, |ring, changes| {
-            ring.touched = event.now;
-            ring.settle(event.now, ring_options, group, sequence, status, changes)
+        leases: impl IntoIterator<Item = (u64, AckStatus, Option<u32>)>,
+        mut on_outcome: impl FnMut(AckOutcome),
+    ) {
+        let (now, options) = (event.now, self.ring_options(self.rings[ring].queue));
+        let RingOutcome { redelivered, .. } = self.with_ring(ring, |ring, changes| {
+            ring.touched = now;
+            for (sequence, status, attempts) in leases {
+                if let Some(attempts) = attempts
+                    && let Some(lease) = ring.cursors[group].lease(sequence)
+                    && lease.attempts != attempts
+                {
+                    on_outcome(AckOutcome::Unknown);
+                } else {
+                    on_outcome(ring.settle(now, options, group, sequence, status, changes));
+                }
+                if !changes.redelivered.is_empty() {
+                    break;
+                }
+            }
         });
-        self.publish_use(event.now, ring, group);
+        self.publish_use(now, ring, group);
         for group in redelivered {
             self.wake_waiters(event, ring, group);
         }
-        self.arm_shrinking(event.now, ring);
-        outcome
+        self.arm_shrinking(now, ring);
     }
 
     /// Requeues the messages of an undelivered pop reply and offers them to waiters.

@@ -101,7 +101,8 @@ impl Shard {
             if let Some(ring) =
                 queue.and_then(|queue| self.find_ring_of(queue, partition, unused.group))
             {
-                self.settle_lease(event, ring, unused.group, *sequence, AckStatus::Completed);
+                let lease = (*sequence, AckStatus::Completed, None);
+                self.settle(event, ring, unused.group, [lease], drop);
             }
         }
         self.requeue_messages(event, unused);

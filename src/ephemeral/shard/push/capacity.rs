@@ -169,8 +169,8 @@ impl Shard {
             Phase::Stalled => return Err(RequestError::SHARD_OVERLOADED),
             // The excess leaves as much of each budget to other queues as it takes.
             _ => {
-                let excess_bytes = shared.excess(self.options(queue)).bytes + needed.bytes;
-                self.check_budgets(queue, needed.bytes + excess_bytes)?;
+                let excess = shared.excess(self.options(queue), Amount::default());
+                self.check_budgets(queue, 2 * needed.bytes + excess.bytes)?;
             }
         }
         self.reserve_budgets(queue, needed.bytes)?;
@@ -179,8 +179,9 @@ impl Shard {
             if is_reserved {
                 return Ok(ReserveOutcome::Reserved);
             }
+            let (amount, steps) = (needed.amount(), &mut needed.steps);
             if !may_evict
-                || !self.evict_local(event.now, queue, status.superseded_before, &mut needed.steps)
+                || !self.evict_local(event.now, queue, amount, status.superseded_before, steps)
             {
                 break;
             }

@@ -94,7 +94,7 @@ impl Shard {
         let next_shard = self.remove_excess(event, queue, &mut turn, &mut steps);
         self.push_steps.extra_removals = EXTRA_REMOVAL_STEPS - steps;
         self.publish_oldest(queue);
-        let excess = || self.queues[queue].shared.excess(self.options(queue));
+        let excess = || self.queues[queue].shared.excess(self.options(queue), Amount::default());
         if !turn.overdraft.end_turn(now, excess, |push| reply(event, push)) {
             return;
         }
@@ -129,7 +129,7 @@ impl Shard {
         }
         let superseded_before = overdraft.status().superseded_before;
         while !self.fits_queue(queue, Amount::default())
-            && self.evict_local(event.now, queue, superseded_before, steps)
+            && self.evict_local(event.now, queue, Amount::default(), superseded_before, steps)
         {
             *searched = 0;
         }
@@ -147,25 +147,40 @@ impl Shard {
         }
     }
 
-    /// Evicts the oldest local message, if it is the oldest of the queue or superseded, and steps remain.
+    /// Evicts from the ring with the oldest local message until `needed` fits, while its messages are
+    /// the oldest of the queue or superseded, and steps remain. Returns whether it evicted any.
     pub(super) fn evict_local(
         &mut self,
         now: MonoTime,
         queue: QueueId,
+        needed: Amount,
         superseded_before: MonoTime,
         steps: &mut usize,
     ) -> bool {
-        let Some((pushed_at, ring)) = self.queues[queue].oldest() else {
+        let local = &self.queues[queue];
+        let Some((pushed_at, ring)) = local.oldest() else {
             return false;
         };
-        if *steps == 0 || (pushed_at >= superseded_before && self.shard_with_older(queue).is_some())
-        {
+        let next_here = local.by_age.second_time();
+        let elsewhere = local.shared.oldest_elsewhere(self.settings.shard).map(|(_, at)| at);
+        let is_next = |at| {
+            at <= next_here && (at < superseded_before || elsewhere.is_none_or(|other| at <= other))
+        };
+        if *steps == 0 || !is_next(pushed_at) {
             return false;
         }
+        let excess = local.shared.excess(&local.options, needed);
+        // One operation writes the counters that all cores share only once.
         let RingOutcome { value: live, .. } = self.with_ring(ring, |ring, changes| {
-            *steps = steps.saturating_sub(ring.removal_steps());
-            ring.evict_oldest(changes);
-            ring.slots.live()
+            loop {
+                *steps = steps.saturating_sub(ring.removal_steps());
+                ring.evict_oldest(changes);
+                let fits =
+                    changes.released >= excess.messages && changes.released_bytes >= excess.bytes;
+                if fits || *steps == 0 || !ring.oldest_pushed().is_some_and(is_next) {
+                    return ring.slots.live();
+                }
+            }
         });
         if live == 0 {
             self.arm_shrinking(now, ring);

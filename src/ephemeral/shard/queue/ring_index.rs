@@ -20,6 +20,11 @@ impl RingIndex {
         self.first
     }
 
+    /// The time of the entry after the first, or `NEVER`.
+    pub(crate) fn second_time(&self) -> MonoTime {
+        self.rest.first().map_or(MonoTime::NEVER, |&(at, _)| at)
+    }
+
     pub(crate) fn len(&self) -> usize {
         usize::from(self.first.is_some()) + self.rest.len()
     }

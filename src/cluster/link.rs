@@ -6,7 +6,7 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use std::{io, mem};
 
@@ -22,7 +22,8 @@ use super::frame::{self, Decoder, Frame};
 use queen_runtime::{self as runtime, Notify, Stream};
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{
-    BufferBudget, BufferBudgets, BufferCharge, MonoTime, PeerSlot, TenantId, TenantLedger,
+    Bucket, BufferBudget, BufferBudgets, BufferCharge, MonoTime, PeerSlot, RateLimit, TenantId,
+    TenantLedger,
 };
 
 const PING_INTERVAL: Duration = Duration::from_millis(250);
@@ -260,6 +261,14 @@ impl Link {
     ) -> String {
         runtime::spawn(Rc::clone(self).write_frames());
         if let Err(error) = self.read_frames(on_frame).await {
+            // A peer that keeps reconnecting could otherwise flood the log.
+            static WARNINGS: LazyLock<Bucket> = LazyLock::new(Bucket::default);
+            if error.kind() == io::ErrorKind::InvalidData
+                && WARNINGS.charge(RateLimit { per_second: 1, burst: 1 }, 1, runtime::now()).is_ok()
+            {
+                let peer = self.reader.peer_address().map(tracing::field::display);
+                tracing::warn!(peer, %error, "closing a peer link; check both brokers' versions");
+            }
             self.close(error);
         }
         self.close_reason.borrow().clone().unwrap_or_default()

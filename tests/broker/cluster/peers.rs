@@ -139,13 +139,17 @@ fn invalid_frames_affect_only_their_link() {
     let pair = Pair::start();
     let dialer = Dialer::new(&pair.leader, &pair.database);
     assert_eq!(next_tag(&dialer.send(&request(b""))), Some(RESPONSE));
+    let started = std::time::Instant::now();
     // Messages whose fields are empty, and longer than the frame.
     let [empty, short] = [0, 9].map(|length| [0, 0, 0, 5, 14, 0, 0, 0, length]);
     for frame in [&[0, 0, 0, 0][..], &[255; 4], &[0, 0, 0, 1, 1], &[0, 0, 0, 1, 99], &empty, &short]
     {
         assert_eq!(next_tag(&dialer.send(&[frame, &request(b"")].concat())), None);
     }
+    let warnings_max = 1 + started.elapsed().as_secs() as usize;
     assert_eq!(push(&pair.follower, 1), "queued");
+    pair.leader.wait_for_log("WARN closing a peer link");
+    assert!(pair.leader.output().matches("closing a peer link").count() <= warnings_max);
 }
 
 #[test]

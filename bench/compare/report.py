@@ -33,6 +33,7 @@ MEASURES = {
     "server CPU per round trip, us": "Server CPU per call",
     "server CPU per delivery, us": "Server CPU per delivery",
     "server CPU per push, us": "Server CPU per push",
+    "server CPU per request, us": "Server CPU per request",
 }
 BYTES_PER_UNIT = {"bytes": 1, "RSS, KiB": 2**10, "RSS, MiB": 2**20}
 # The README's name for a row, and patterns for its workload, metric and peer. Of several peers, it shows the best.

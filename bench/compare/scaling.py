@@ -1,4 +1,4 @@
-"""Measures single pushes with one shard and one load generator on each CPU.
+"""Measures pushes and acks with one shard and one load generator on each CPU.
 
 A placement is a function that returns the shard which owns a connection's queue. Its arguments are the connection's
 shard, the connection's number in the broker, and the shard count.
@@ -65,19 +65,20 @@ def rates(servers, duration_s):
     return list(map(sum, zip(*by_server)))
 
 
-def measure(run, placement):
-    """Returns the pushes per second, and the brokers' CPU time per push in us."""
+def measure(run, placement, pipeline, acked_batch):
+    """Returns the requests per second, and the brokers' CPU time per request in us."""
     with run.system.start() as servers:
         generators = []
         for server, cpus in zip(servers, run.system.cpu_lists):
             generators += prepare_generators(server, cpus, placement, run.scaled(CONNECTIONS_PER_CPU))
+        generators = [each | {"pipeline": pipeline, "acked_batch": acked_batch} for each in generators]
         with run.waiting("push-on-each-cpu", servers[0].url(), len(generators), generators=generators):
             time.sleep(0.2 * run.duration_s)
-            pushes, frames, cpu_ns = rates(servers, run.duration_s)
+            requests, frames, cpu_ns = rates(servers, run.duration_s)
     shards = len(generators) // len(servers)
     expected = mean(owner(queue, shards) != each["shard"] for each in generators for queue in each["queues"])
-    crossed = frames / FRAMES_PER_CROSSING / pushes
+    crossed = frames / FRAMES_PER_CROSSING / requests
     # In a tiny round, the scrapes and the pushes in progress are a larger share of the requests.
     if abs(crossed - expected) > (0.2 if run.is_tiny else 0.02):
-        raise RunError(f"{crossed:.0%} of the pushes crossed shards instead of {expected:.0%}")
-    return pushes, cpu_ns / pushes / 1000
+        raise RunError(f"{crossed:.0%} of the requests crossed shards instead of {expected:.0%}")
+    return requests, cpu_ns / requests / 1000

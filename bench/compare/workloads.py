@@ -32,6 +32,7 @@ DELIVERY_CPU = "server CPU per delivery, us"
 MESSAGES = "messages/s"
 REQUESTS = "requests/s"
 PUSH_CPU = "server CPU per push, us"
+REQUEST_CPU = "server CPU per request, us"
 FRAMES = "frames between cores per round trip"
 CAPACITY = "capacity used, %"
 SUCCESSES = "calls that succeed, %"
@@ -334,12 +335,12 @@ def polling(name, measure):
     return [calls(name, measure, metrics), calls(f"{name}, no busy polling", measure, metrics, queen="queen-no-spin")]
 
 
-def sharded(name, placement):
+def sharded(name, placement, pipeline=1, acked_batch=0):
     """Compares the shards of one broker with as many brokers that have one shard each."""
-    metrics = [REQUESTS, PUSH_CPU]
+    metrics = [REQUESTS, REQUEST_CPU if acked_batch else PUSH_CPU]
 
     def measure(run):
-        return dict(zip(metrics, scaling.measure(run, placement)))
+        return dict(zip(metrics, scaling.measure(run, placement, pipeline, acked_batch)))
 
     name = f"{len(SCALING_CPUS)} shards, {name}"
     peers = {"Separate brokers": "separate-brokers"}
@@ -509,6 +510,9 @@ WORKLOADS = {
         sharded("own shard", scaling.own_shard),
         sharded("hashed", scaling.any_shard),
         sharded("always crossing", scaling.other_shard),
+        sharded("always crossing, 16 pipelined", scaling.other_shard, pipeline=16),
+        sharded("own shard, acks of 100", scaling.own_shard, acked_batch=100),
+        sharded("hashed, acks of 100", scaling.any_shard, acked_batch=100),
     ],
     "durable": [
         durable("push, 1 client", batches("append", 1, 1)),

@@ -70,6 +70,20 @@ def http_push_pop(broker, payloads):
     return broker.count(push_and_pop, 1000 if len(payloads) == 1 else 200) / len(payloads)
 
 
+def http_push_pop_ack(broker, payloads):
+    """Pushes a batch, pops it with a lease and acks it in one request, and counts per message."""
+    client = Http(broker)
+    body = {"queue": "jobs", "messages": [{"payload": payload} for payload in payloads]}
+
+    def push_pop_and_ack():
+        client.call(201, "push", body)
+        messages = client.call(200, f"pop?queue=jobs&batch={len(payloads)}")["messages"]
+        acked = client.call(200, "ack", {"queue": "jobs", "acks": [{"id": message["id"]} for message in messages]})
+        assert [result["outcome"] for result in acked["results"]] == len(payloads) * ["acked"]
+
+    return broker.count(push_pop_and_ack, 100) / len(payloads)
+
+
 def request_by_push_and_pop(broker):
     """A round trip in which each side pipelines its push with its next long poll, as in bench/compare."""
     clients = {"jobs": Http(broker), "inbox": Http(broker)}
@@ -160,6 +174,7 @@ OPERATIONS = {
     "http_pop": http_pop,
     "orders_push_batched": lambda broker: http_push(broker, [order(3)] * 100),
     "orders_push_pop_batched": lambda broker: http_push_pop(broker, [order(3)] * 100),
+    "orders_pop_ack_batched": lambda broker: http_push_pop_ack(broker, [order(3)] * 100),
     "orders_push_pop_4k": lambda broker: http_push_pop(broker, [order(53)]),
     "orders_request_reply": request_by_push_and_pop,
     "http_request": http_request,

@@ -1,5 +1,6 @@
 //! Load generators that each share a CPU with a shard. To leave most of it to the shard, a push
-//! costs them only one write of a prebuilt request and one blocking read.
+//! costs them only one write of a prebuilt request and one blocking read. An ack copies the
+//! ids from the response to its pop, without decoding that.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -11,18 +12,23 @@ use tokio::task::spawn_blocking;
 
 use crate::{Payload, Result, finish, spawn_or_exit};
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 pub(crate) struct Generator {
     cpu: usize,
     /// The broker and the shard that run on this CPU.
     address: String,
     shard: usize,
-    /// Each has its own connection to that shard, with one push in progress.
+    /// Each has its own connection to that shard.
     queues: Vec<String>,
+    /// The pushes that a connection sends in one write.
+    pipeline: usize,
+    /// If not 0, a push has this many messages, and a pop and an ack of them follow it.
+    acked_batch: usize,
 }
 
 struct Connection {
     socket: BufReader<TcpStream>,
+    queue: String,
     request: String,
     response: Vec<u8>,
 }
@@ -35,6 +41,7 @@ impl Connection {
         socket.set_nodelay(true)?;
         let mut connection = Connection {
             socket: BufReader::new(socket),
+            queue: String::new(),
             request: "GET /metrics/prometheus HTTP/1.1\r\nhost: localhost\r\n\r\n".to_owned(),
             response: Vec::new(),
         };
@@ -53,6 +60,14 @@ impl Connection {
 
     fn send(&mut self) -> Result<()> {
         Ok(self.socket.get_mut().write_all(self.request.as_bytes())?)
+    }
+
+    fn receive_pushed(&mut self) -> Result<()> {
+        let body = self.receive()?;
+        if !body.starts_with(br#"{"pushed":"#) {
+            return Err(String::from_utf8_lossy(body).into());
+        }
+        Ok(())
     }
 
     /// Returns the body of the next response.
@@ -78,35 +93,67 @@ impl Connection {
     }
 }
 
-fn push_request(queue: &str) -> Result<String> {
-    let payload = serde_json::to_string(&Payload::new(0))?;
-    let body = format!(r#"{{"queue":"{queue}","messages":[{{"payload":{payload}}}]}}"#);
-    let head = "POST /api/v1/ephemeral/push HTTP/1.1\r\nhost: localhost";
-    Ok(format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()))
+fn post(route: &str, body: &str) -> String {
+    let head = format!("POST /api/v1/ephemeral/{route} HTTP/1.1\r\nhost: localhost");
+    format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
-/// Uses the connections in turn, so that slow ones have the same share of the pushes as fast ones.
-fn push_repeatedly(cpu: usize, mut connections: Vec<Connection>) -> Result<()> {
+fn push_request(queue: &str, messages: usize) -> Result<String> {
+    let message = format!(r#"{{"payload":{}}}"#, serde_json::to_string(&Payload::new(0))?);
+    let messages = vec![message; messages].join(",");
+    Ok(post("push", &format!(r#"{{"queue":"{queue}","messages":[{messages}]}}"#)))
+}
+
+/// Uses the connections in turn, so that slow ones have the same share of the requests as fast ones.
+fn push_repeatedly(generator: &Generator, mut connections: Vec<Connection>) -> Result<()> {
     let mut cpus = CpuSet::new();
-    cpus.set(cpu);
+    cpus.set(generator.cpu);
     sched_setaffinity(None, &cpus)?;
     connections.iter_mut().try_for_each(Connection::send)?;
     loop {
+        if generator.acked_batch > 0 {
+            pop_and_ack(&mut connections, generator.acked_batch)?;
+            continue;
+        }
         for connection in &mut connections {
-            let body = connection.receive()?;
-            if !body.starts_with(br#"{"pushed":1,"#) {
-                return Err(String::from_utf8_lossy(body).into());
-            }
+            (0..generator.pipeline).try_for_each(|_| connection.receive_pushed())?;
             connection.send()?;
         }
     }
 }
 
-/// Runs each generator on a thread. A failed push ends the process.
+/// Pops and acks the batch that each connection has pushed, and pushes the next.
+fn pop_and_ack(connections: &mut [Connection], batch: usize) -> Result<()> {
+    for connection in &mut *connections {
+        connection.receive_pushed()?;
+        let target = format!("/api/v1/ephemeral/pop?queue={}&batch={batch}", connection.queue);
+        let pop = format!("GET {target} HTTP/1.1\r\nhost: localhost\r\n\r\n");
+        connection.socket.get_mut().write_all(pop.as_bytes())?;
+    }
+    for connection in &mut *connections {
+        let mut body = format!(r#"{{"queue":"{}","acks":["#, connection.queue);
+        for rest in str::from_utf8(connection.receive()?)?.split(r#"{"id":"e:"#).skip(1) {
+            body.extend([r#"{"id":"e:"#, rest.split('"').next().unwrap_or(""), r#""},"#]);
+        }
+        let ack = post("ack", &format!("{}]}}", body.trim_end_matches(',')));
+        connection.socket.get_mut().write_all(ack.as_bytes())?;
+    }
+    for connection in connections {
+        let results = str::from_utf8(connection.receive()?)?;
+        if results.matches(r#""acked""#).count() != batch {
+            return Err(results.into());
+        }
+        connection.send()?;
+    }
+    Ok(())
+}
+
+/// Runs each generator on a thread. A failed request ends the process.
 pub(crate) async fn push(generators: &[Generator]) -> Result<()> {
     let mut unused = HashMap::<(&str, usize), Vec<Connection>>::new();
     let mut loads = Vec::new();
-    for Generator { cpu, address, shard, queues } in generators {
+    for generator in generators {
+        let Generator { address, shard, queues, pipeline, acked_batch, .. } = generator;
         let key = (address.as_str(), *shard);
         while unused.entry(key).or_default().len() < queues.len() {
             let (connection, chosen) = Connection::open(address)?;
@@ -114,12 +161,13 @@ pub(crate) async fn push(generators: &[Generator]) -> Result<()> {
         }
         let mut connections = Vec::from_iter(unused.entry(key).or_default().drain(..queues.len()));
         for (connection, queue) in connections.iter_mut().zip(queues) {
-            connection.request = push_request(queue)?;
+            connection.queue = queue.clone();
+            connection.request = push_request(queue, (*acked_batch).max(1))?.repeat(*pipeline);
         }
-        loads.push((*cpu, connections));
+        loads.push((generator.clone(), connections));
     }
-    for (cpu, connections) in loads {
-        let thread = spawn_blocking(move || push_repeatedly(cpu, connections));
+    for (generator, connections) in loads {
+        let thread = spawn_blocking(move || push_repeatedly(&generator, connections));
         spawn_or_exit(async move { thread.await? });
     }
     finish("ready").await

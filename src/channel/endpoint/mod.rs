@@ -183,6 +183,10 @@ impl<T> MeshEndpoint<T> {
     /// Like [`Self::send`], but wakes the receiver only if it is [eager](Self::set_eager), or has left
     /// several frames unread.
     pub fn send_quietly(&mut self, to: u16, frame: T) {
+        // Sending also flushes the earlier overflow frames, which may need a wake-up.
+        if self.congested() & (1 << to) != 0 {
+            return self.send(to, frame);
+        }
         let pushed = self.pushed;
         self.send(to, frame);
         let producer = &self.outbound[REQUESTS][usize::from(to)].producer;

@@ -54,6 +54,21 @@ fn quiet_frames_wake_only_an_eager_or_backlogged_core() {
 }
 
 #[test]
+fn quiet_frame_keeps_wakeup_of_overflow_frames() {
+    let (mut left, mut right) = pair(3, 1);
+    for number in 0..4 {
+        left.send(1, (REQUESTS, number));
+    }
+    assert_eq!(left.take_wakeups(), 0);
+    assert_eq!(received(&mut right).len(), 3);
+    assert!(right.take_wakeups() == 0 && right.try_sleep());
+
+    left.send_quietly(1, (REQUESTS, 4));
+    assert_eq!(left.take_wakeups(), 0b10);
+    assert_eq!(received(&mut right), [(REQUESTS, 3), (REQUESTS, 4)]);
+}
+
+#[test]
 fn channel_is_crowded_while_three_quarters_are_unread() {
     let (mut left, mut right) = pair(8, 1);
     for unread in 0..10 {

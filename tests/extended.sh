@@ -10,6 +10,8 @@ cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
 
 # The simulations that run more seeds than in tests/all.sh.
 seeded_tests=(exclusion:: messaging:: consistent_history matches_model come_and_go)
+# With `--workspace`, these build only loom and the channel crate, and reuse their other dependencies.
+loom_test=(--features queen-channel/loom --test loom)
 
 test_slow() {
   ignored_tests --test broker | grep ' slow' | grep -v '^random_api::' |
@@ -27,6 +29,7 @@ required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
 fork_step "release build" chrt --idle 0 cargo build --release --locked --bin queen
 
 step "clippy" cargo clippy --workspace --all-targets --test history --test scripts --locked -- -D warnings
+step "clippy for the loom model" cargo clippy --workspace "${loom_test[@]}" --locked -- -D warnings
 step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 step "examples in doc comments" "${cargo_test[@]}" --doc
 
@@ -45,6 +48,7 @@ step "queues and jobs of the libraries" bash tests/clients/queues/run.sh
 step "installing wrk and k6" bash loadtest/run.sh --install
 step "wrk and k6 scripts" "${cargo_test[@]}" --test scripts
 step "slow unit tests" "${cargo_test[@]}" --lib -- --ignored
+step "wake-ups between cores, with loom" "${cargo_test[@]}" "${loom_test[@]}"
 step "simulations with all seeds" "${cargo_test[@]}" --test simulation -- "${seeded_tests[@]}"
 join_step
 

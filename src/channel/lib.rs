@@ -7,4 +7,8 @@
 mod endpoint;
 mod sleep;
 
+// `loom_test.rs` compiles the same modules with models of these two.
+use rtrb as spsc;
+use std::sync::atomic;
+
 pub use endpoint::{MeshEndpoint, mesh};

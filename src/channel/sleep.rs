@@ -5,8 +5,8 @@
 //! and checks its channels. A core that has moved frames fences and checks the flags.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 
+use super::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use queen_types::cores_of;
 
 /// One core's flags. Aligned to two cache lines because CPUs prefetch lines in pairs.

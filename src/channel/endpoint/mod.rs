@@ -6,9 +6,8 @@ use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use rtrb::{Consumer, Producer, PushError, RingBuffer};
-
 use super::sleep::SleepState;
+use super::spsc::{Consumer, Producer, PushError, RingBuffer};
 use queen_types::cores_of;
 use queen_types::limits::CORES_MAX;
 
@@ -360,4 +359,5 @@ impl<T> MeshEndpoint<T> {
 }
 
 #[cfg(test)]
+#[cfg(not(feature = "loom"))]
 mod tests;

@@ -106,8 +106,8 @@ export class Transaction {
   }
 
   kv(operation) {
-    // Not every operation has both.
-    checkNames({ ns: operation?.ns ?? "", key: operation?.key ?? "" });
+    const hasKey = !["getMany", "getPrefix"].includes(operation?.op);
+    checkNames({ ns: operation?.ns, key: hasKey ? operation?.key : "" });
     this.#add("kv", {}, { operation });
   }
 

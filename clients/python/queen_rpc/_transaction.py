@@ -55,7 +55,8 @@ class Transaction:
     def kv(self, operation: dict[str, Any]) -> None:
         """Adds a KV operation in the form of the HTTP API, such as an `incr` or a write with `expect`."""
         if isinstance(operation, dict):
-            check_names(**present(ns=operation.get("ns"), key=operation.get("key")))
+            has_key = operation.get("op") not in ("getMany", "getPrefix")
+            check_names(ns=operation.get("ns"), key=operation.get("key") if has_key else "")
         self._add(op="kv", operation=operation)
 
     def schedule(

@@ -115,7 +115,7 @@ def test_name_of_a_wrong_type_is_rejected_at_the_call(client, proxy):
             lambda key: job_with(writes.delete("orders", key)),
             lambda key: job_with(writes.once("orders", key, ttl=1)),
             lambda key: job_with(writes.schedule("queue", 1, key=key, delay=1)),
-            lambda _: job_with(writes.kv({"op": "delete", "ns": "orders", "key": 7})),
+            lambda key: job_with(writes.kv({"op": "delete", "ns": "orders", "key": key})),
         ],
         "partition": [
             lambda _: client.push("queue", 1, partition=7),

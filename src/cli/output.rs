@@ -112,7 +112,7 @@ impl<'a> Rows<'a> {
     pub(super) fn finish(self) -> CliResult {
         let Some(table) = self.table else { return Ok(()) };
         line(table.trim_fmt())?;
-        if let Some(age_s) = self.sample_age_s {
+        if let Some(age_s @ 1..) = self.sample_age_s {
             warn(format!("the counts of queues with many partitions are up to {age_s} s old"));
         }
         Ok(())

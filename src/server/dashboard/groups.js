@@ -39,6 +39,7 @@ const state = (row) =>
     row,
     html`<span class="badge ${STATES[row.state]?.tone}" title=${STATES[row.state]?.meaning}>${row.state}</span>`,
   );
+const sampleAge = (row) => figure(row, "statsAge") > 0 && `${duration(row.statsAge * 1000)} ago`;
 /** Null until the queue has been counted. */
 const figure = (row, field) => (row.partial ? null : row[field]);
 const rank = (row) => Object.keys(STATES).indexOf(row.state);
@@ -87,7 +88,7 @@ export const Groups = ({ queue }) => html`<${Listing} byOffset
   columns=${{
     Group: (row) => html`<a href=${url`#/groups/${row.name}/${row.queueName}`}>${groupLabel(row.name)}</a>`,
     ...(!queue && { Queue: queueLink }),
-    State: state,
+    State: (row) => html`${state(row)} <span class="muted">${sampleAge(row)}</span>`,
     Pending: (row) => figure(row, "totalLag"),
     Leases: (row) => figure(row, "members"),
     "Oldest pending": (row) => whileLagging(row, row.maxTimeLag),

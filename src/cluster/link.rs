@@ -293,7 +293,7 @@ impl Link {
             }
             self.silence.take();
             self.last_input.set(runtime::now());
-            while let Some(frame) = decoder.next(&mut input)? {
+            while let Some(frame) = decoder.next(&mut input).map_err(|_| frame::protocol_error())? {
                 match frame {
                     Frame::Credit { id } => self.credits.borrow_mut().on_credit(id),
                     frame => on_frame(frame)?,

@@ -145,10 +145,10 @@ fn invalid_frames_affect_only_their_link() {
     for frame in [&[0, 0, 0, 0][..], &[255; 4], &[0, 0, 0, 1, 1], &[0, 0, 0, 1, 99], &empty, &short]
     {
         assert_eq!(next_tag(&dialer.send(&[frame, &request(b"")].concat())), None);
+        pair.leader.wait_for_log("WARN closing a peer link");
     }
     let warnings_max = 1 + started.elapsed().as_secs() as usize;
     assert_eq!(push(&pair.follower, 1), "queued");
-    pair.leader.wait_for_log("WARN closing a peer link");
     assert!(pair.leader.output().matches("closing a peer link").count() <= warnings_max);
 }
 

@@ -88,9 +88,7 @@ impl Shard {
         if self.queues[queue].version == version {
             return;
         }
-        for ring in self.rings_to_update_now(queue) {
-            self.sync_ring(ring);
-        }
+        self.sync_rings(event.now, queue);
         for id in self.queues[queue].groups.ids() {
             if self.queues[queue].groups[id].version > version {
                 self.prune_ready_list(queue, id);

@@ -142,7 +142,7 @@ impl Shard {
             ring.reset(&mut changes, &mut self.garbage);
         }
         if seen < local.gap_version {
-            ring.cursors.record_possible_loss();
+            ring.cursors.iter_mut().for_each(|cursor| cursor.has_other_loss |= cursor.is_named());
         }
         let known = ring.cursors.len();
         let touched = ring.touched;

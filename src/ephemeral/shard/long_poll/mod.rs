@@ -28,19 +28,6 @@ const RESPONSE_STEPS: usize = 4;
 /// This many messages in the response cost one more step.
 const DELIVERIES_PER_STEP: usize = 4;
 
-/// The result of waking a group's waiters.
-#[derive(Clone, Copy, Default)]
-struct Woken {
-    /// A wildcard pop was among them. Its window may have blocked waiters on other rings.
-    has_wildcard: bool,
-}
-
-impl Woken {
-    fn merge(&mut self, other: Woken) {
-        self.has_wildcard |= other.has_wildcard;
-    }
-}
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WakeAttempt {
     Unparked,
@@ -116,8 +103,8 @@ impl Shard {
     /// Delivers a ring's available messages to a group's waiters, oldest first.
     pub(crate) fn wake_waiters(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) {
         let queue = self.rings[ring].queue;
-        let woken = self.wake_on_ring(event, ring, group);
-        if woken.has_wildcard && self.queues[queue].has_window() {
+        let has_wildcard = self.wake_on_ring(event, ring, group);
+        if has_wildcard && self.queues[queue].has_window() {
             self.wake_on_all_rings(event, queue, group);
         }
     }
@@ -139,16 +126,16 @@ impl Shard {
     ) {
         while self.queues[queue].shared.waiters() > 0 {
             let ready = &self.queues[queue].groups[group].ready;
-            let mut woken = Woken::default();
+            let mut has_wildcard = false;
             if ready.len() > self.waiters.len().max(SHORT_READY_LIST) {
-                woken = self.wake_each_waiter(event, queue, group);
+                has_wildcard = self.wake_each_waiter(event, queue, group);
             } else {
                 let rings = ready.iter().filter_map(|&entry| self.resolve_ring(entry));
                 for ring in Vec::from_iter(rings) {
-                    woken.merge(self.wake_on_ring(event, ring, group));
+                    has_wildcard |= self.wake_on_ring(event, ring, group);
                 }
             }
-            if !woken.has_wildcard {
+            if !has_wildcard {
                 break;
             }
         }
@@ -161,8 +148,8 @@ impl Shard {
     }
 
     /// Like calling `wake_on_ring` for every ready ring, but cheaper if there are fewer waiters.
-    fn wake_each_waiter(&mut self, event: &mut Event<'_>, queue: QueueId, group: GroupId) -> Woken {
-        let mut woken = Woken::default();
+    fn wake_each_waiter(&mut self, event: &mut Event<'_>, queue: QueueId, group: GroupId) -> bool {
+        let mut has_wildcard = false;
         for waiter_id in self.waiters.on_queue(queue) {
             let Some(waiter) =
                 self.waiters.get(waiter_id).filter(|waiter| waiter.selector.group == group)
@@ -171,24 +158,25 @@ impl Shard {
             };
             let ring = waiter.selector.ring;
             match ring {
-                Some(ring) => woken.merge(self.wake_on_ring(event, ring, group)),
+                Some(ring) => has_wildcard |= self.wake_on_ring(event, ring, group),
                 None => match self.try_wake(event, waiter_id) {
-                    WakeAttempt::Unparked => woken.has_wildcard = true,
+                    WakeAttempt::Unparked => has_wildcard = true,
                     // A wildcard pop that stays parked blocks all younger waiters.
                     WakeAttempt::StillParked => break,
                 },
             }
         }
-        woken
+        has_wildcard
     }
 
-    /// Wakes waiters from one ring, oldest first.
-    fn wake_on_ring(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) -> Woken {
-        let mut woken = Woken::default();
+    /// Wakes waiters from one ring, oldest first. Returns whether a wildcard pop was among them, whose
+    /// window may have blocked waiters on other rings.
+    fn wake_on_ring(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) -> bool {
+        let mut has_wildcard = false;
         self.ring_visits += 1;
         loop {
             let Some(ring) = self.rings.get(ring) else {
-                return woken;
+                return has_wildcard;
             };
             let on_partition = ring.cursors[group].waiters.first();
             let wildcard = self.queues[ring.queue].groups[group].waiters.first();
@@ -198,14 +186,14 @@ impl Shard {
                 }
                 (Some(on_partition), None) => (on_partition, false),
                 (None, Some(wildcard)) => (wildcard, true),
-                (None, None) => return woken,
+                (None, None) => return has_wildcard,
             };
             if !ring.has_available(group)
                 || self.try_wake(event, *oldest) == WakeAttempt::StillParked
             {
-                return woken;
+                return has_wildcard;
             }
-            woken.has_wildcard |= is_wildcard;
+            has_wildcard |= is_wildcard;
         }
     }
 

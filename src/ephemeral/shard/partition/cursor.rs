@@ -30,8 +30,8 @@ pub(crate) struct Cursor {
     pub(crate) unread: u64,
     /// Messages dropped before this group consumed them, which the shard has not published yet.
     pub(crate) skipped: u64,
-    /// Like `skipped`, for a loss that does not count there: a reset, or that of a delivered message.
-    pub(super) has_other_loss: bool,
+    /// Like `skipped`, for a loss that does not count there: a reset, a move, or that of a delivered message.
+    pub(crate) has_other_loss: bool,
     /// The next pop of this partition with `gaps=true` reports a gap; see `gaps`.
     pub(crate) has_gap: bool,
     /// Allocated on first use; `autoAck` consumers never need it.

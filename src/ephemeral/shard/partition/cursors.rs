@@ -103,12 +103,6 @@ impl Cursors {
         self.has_losses = true;
     }
 
-    /// Records that the groups which name the partition may have missed a message.
-    pub(crate) fn record_possible_loss(&mut self) {
-        self.iter_mut().for_each(|cursor| cursor.has_other_loss |= cursor.is_named());
-        self.has_losses = true;
-    }
-
     /// Returns the groups that have lost messages since the last call, with their skips.
     pub(crate) fn take_losses(&mut self) -> SmallVec<[(GroupId, u64); 4]> {
         self.has_losses = false;

@@ -276,11 +276,8 @@ impl Shard {
         event.send(from, ShardMessage::ExpireDone { token: request.token });
     }
 
-    pub(super) fn fits_queue(&self, queue: QueueId, Amount { messages, bytes }: Amount) -> bool {
-        let shared = &self.queues[queue].shared;
-        let options = self.options(queue);
-        shared.length() + messages <= options.max_length
-            && shared.bytes() + bytes <= options.max_bytes
+    pub(super) fn fits_queue(&self, queue: QueueId, needed: Amount) -> bool {
+        self.queues[queue].shared.excess(self.options(queue), needed) == Amount::default()
     }
 
     #[inline]

@@ -52,7 +52,9 @@ class RoutedNetwork:
     def start_relay(self, index):
         Path(self.database_directory(index)).mkdir()
         listener, server = (f"{self.database_directory(each)}/.s.PGSQL.5432" for each in [index, 0])
-        return subprocess.Popen(["socat", f"UNIX-LISTEN:{listener},fork", f"UNIX-CONNECT:{server}"], start_new_session=True)
+        return subprocess.Popen(
+            ["socat", f"UNIX-LISTEN:{listener},fork", f"UNIX-CONNECT:{server}"], start_new_session=True
+        )
 
     def database_directory(self, index):
         return f"/run/relay{index}" if index else os.environ["PG_HOST"]

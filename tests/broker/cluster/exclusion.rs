@@ -168,6 +168,9 @@ fn cache_gets_a_gap_for_the_pushes_that_a_partitioned_owner_accepts() {
         queue.get(&queue.pop_target(&query)).expect(200)["gap"] == true
     };
     assert!(caches.iter().all(|cache| has_gap(cache, 1)), "the first pop has a gap");
+    // The gaps of the exclusion end 5 s after it. They must not count for a later push.
+    eventually("the gaps end", || !has_gap(caches[0], 6_000));
+    caches.iter().for_each(|cache| _ = has_gap(cache, 1));
     for partition in ["a", "b"] {
         old_owner.queue_named(&name).try_push(Some(partition), &numbers(0..1)).expect(201);
     }

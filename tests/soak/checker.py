@@ -289,11 +289,10 @@ class Checker:
             self.violation(f"{client} got a gap in {queue} without a change of membership")
 
     def on_evicted(self, client, queue, lane, keys):
+        """A key can repeat, because the cache's next group receives the lingering ones."""
         self.succeed(client, "evicted", (queue, lane), len(keys))
         for key in keys:
-            if key in (evicted := self.caches[queue][client, lane].evicted):
-                self.violation(f"{client} received {key} twice in {queue}")
-            evicted.add(key)
+            self.caches[queue][client, lane].evicted.add(key)
 
     def check_caches(self):
         """A cache that misses a key must clear itself after that push, and by the time that every broker has

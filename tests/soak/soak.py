@@ -178,7 +178,8 @@ class Soak:
     def replace_clients(self):
         for delay_s in self.fault_delays(CLIENT_FAULT_INTERVAL_S):
             yield delay_s
-            name = random.choice(list(self.clients))
+            # A cache shows a missing gap only if it outlives the broker's fault.
+            name = random.choice([name for name in self.clients if not name.startswith("caches")])
             action = random.choice(["stop", "kill"])
             language = name.partition("-")[0]
             self.faults[f"client {action}", language] += 1

@@ -7,11 +7,12 @@ use clap::CommandFactory;
 use super::load::tests::load;
 use super::parse::env_names;
 use super::settings::Settings;
-use queen_types::limits::{
-    CONNECTION_BYTES, LINK_BYTES, LINKS_BYTES_MAX, TLS_CONNECTION_BYTES, TLS_LARGE_BUFFERS_BYTES,
-};
+use queen_types::limits::{CONNECTION_BYTES, LINK_BYTES, LINKS_BYTES_MAX, TLS_LARGE_BUFFERS_BYTES};
 
 const SHARDS: u64 = 8;
+/// The memory that TLS can add to a connection: its keys, a record before and after decryption, and
+/// small buffers for reading and writing.
+const TLS_CONNECTION_BYTES: usize = 64 * 1024;
 
 fn default_of(name: &str) -> u64 {
     let command = Settings::command();

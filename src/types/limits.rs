@@ -119,10 +119,6 @@ pub const UNBUDGETED_BYTES: usize = 16 * 1024;
 /// request, a response and further input of [`UNBUDGETED_BYTES`], which are not all full at once.
 pub const CONNECTION_BYTES: usize = 3 * UNBUDGETED_BYTES;
 
-/// The memory that TLS can add to a connection: its keys, a record before and after decryption, and
-/// small buffers for reading and writing.
-pub const TLS_CONNECTION_BYTES: usize = 64 * 1024;
-
 /// The memory of all large TLS buffers of one thread.
 pub const TLS_LARGE_BUFFERS_BYTES: usize = 48 << 20;
 

@@ -85,6 +85,22 @@ fn acks_in_one_request_are_independent() {
 }
 
 #[test]
+fn one_ack_tells_similar_partitions_apart() {
+    each_setup(|broker| {
+        let queue = broker.queue("similar-partitions");
+        let [plain, longer] = ["a", "a:1"].map(|partition| {
+            queue.push_to(partition, &numbers(0..2));
+            queue.pop(&format!("batch=2&partition={partition}"))
+        });
+        let malformed = format!("{}x", plain[1].id);
+        let ids =
+            [&plain[0].id, &longer[0].id, &longer[1].id, &plain[0].id, &malformed, &plain[1].id];
+        let outcomes = queue.settle(None, &ids.map(|id| (id.as_str(), "completed")));
+        assert_eq!(outcomes, ["acked", "acked", "acked", "unknown", "unknown", "acked"]);
+    });
+}
+
+#[test]
 fn completed_message_is_removed() {
     each_setup(|broker| {
         let queue = broker.queue("completed-message");

@@ -10,7 +10,9 @@ use crate::shard::long_poll::waiters::RingSelector;
 use crate::shard::partition::Ring;
 use crate::shard::queue::lifecycle::RingOutcome;
 use crate::shard::{Effect, Shard};
-use crate::types::{Ack, AckOutcome, AckStatus, Delivered, GroupId, MessageId, Popped, Reply};
+use crate::types::{
+    Ack, AckOutcome, AckStatus, Delivered, GroupId, MessageId, Popped, Reply, parse_decimal,
+};
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 impl Shard {
@@ -42,10 +44,10 @@ impl Shard {
                 (Some(id), Some((queue, group)))
                     if let Some(ring) = self.find_ring_of(queue, id.partition, group) =>
                 {
-                    let run = items.iter().map_while(|item| {
-                        let next = MessageId::parse(&item.id)?;
-                        let is_same_ring = next == MessageId { sequence: next.sequence, ..id };
-                        is_same_ring.then_some((next.sequence, item.status, item.attempts))
+                    // The ids of a ring differ only in the sequence at their end.
+                    let prefix = item.id.trim_end_matches(|it: char| it.is_ascii_digit());
+                    let run = items.iter().map_while(|it| {
+                        Some((parse_decimal(it.id.strip_prefix(prefix)?)?, it.status, it.attempts))
                     });
                     self.settle(event, ring, group, run, |outcome| outcomes.push(outcome));
                 }

@@ -183,7 +183,11 @@ fn statements_report_their_row_limit() {
         client.query(&sql, &[]).unwrap()[0].get::<_, bool>("is_over_limit")
     };
     for (limits, expected) in [("3, 1", false), ("2, 1", true), ("3, 0", true)] {
-        assert_eq!(is_over_limit("queues", 10, &format!("{limits}, NULL")), expected, "{limits}");
+        assert_eq!(
+            is_over_limit("queues", 10, &format!("{limits}, NULL, NULL")),
+            expected,
+            "{limits}"
+        );
         assert_eq!(is_over_limit("top", 3, &format!("{limits}, NULL")), expected, "{limits}");
     }
     assert!(!is_over_limit("letters", 9, "1"));

@@ -53,7 +53,8 @@ class RoutedNetwork:
         Path(self.database_directory(index)).mkdir()
         listener, server = (f"{self.database_directory(each)}/.s.PGSQL.5432" for each in [index, 0])
         return subprocess.Popen(
-            ["socat", "-lf", os.devnull, f"UNIX-LISTEN:{listener},fork", f"UNIX-CONNECT:{server}"], start_new_session=True
+            ["socat", "-lf", os.devnull, f"UNIX-LISTEN:{listener},fork", f"UNIX-CONNECT:{server}"],
+            start_new_session=True,
         )
 
     def database_directory(self, index):

@@ -62,18 +62,27 @@ def write(path, content):
     path.write_text(content)
 
 
+def rounded(value, significant_digits=3):
+    return float(f"{value:.{significant_digits}g}")
+
+
 def number(value, significant_digits=3):
-    return f"{float(f'{value:.{significant_digits}g}'):,.10g}"
+    return f"{rounded(value, significant_digits):,.10g}"
 
 
 def is_higher_better(row):
     return row["metric"].endswith(("/s", "%"))
 
 
+def quotient(row):
+    """Divides queen's median by the peer's, both as they are printed, so that a reader's division gives the same."""
+    ours, theirs = rounded(row["queen"]), rounded(row["other"])
+    return ours / theirs if theirs else math.inf
+
+
 def advantage(row):
     """Orders the results of one row from the least to the most favourable for queen."""
-    ratio = row["ratio"][0] if row["ratio"] else row["queen"] / row["other"] if row["other"] else math.inf
-    return (ratio, row["queen"]) if is_higher_better(row) else (-ratio, -row["queen"])
+    return (quotient(row), row["queen"]) if is_higher_better(row) else (-quotient(row), -row["queen"])
 
 
 def least_favourable(results):
@@ -126,12 +135,17 @@ def quantity(row, value):
     return f"{number(size / 2**10)} KiB" if size < 2**20 else f"{number(size / 2**20)} MiB"
 
 
+def format_ratio(ratio):
+    return f"{ratio:.2f}" if 0.1 <= ratio < 10 else number(ratio, 2)
+
+
 def describe_ratio(row):
-    """Formats queen's value divided by the peer's, with its range if the rounds differ."""
+    """Formats the quotient of the medians, with the range of the rounds' own ratios if they differ."""
     if not row["ratio"]:
         return "–"
-    middle, low, high = (f"{ratio:.2f}" if 0.1 <= ratio < 10 else number(ratio, 2) for ratio in row["ratio"])
-    return middle if row["ratio"][1] == row["ratio"][2] else f"{middle} ({low}–{high})"
+    _, low, high = row["ratio"]
+    spread = "" if low == high else f" ({format_ratio(low)}–{format_ratio(high)})"
+    return format_ratio(quotient(row)) + spread
 
 
 def system(row):

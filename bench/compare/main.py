@@ -106,6 +106,8 @@ def fsync_us(directory):
 def describe_part(options, part, systems):
     """Returns the conditions that the part's caption states."""
     conditions = {"rounds": options.rounds, "duration_s": options.duration_s, "payload": "records"}
+    if options.rows:
+        conditions["selection"] = options.rows
     if part in ("queues", "cycles", "durable"):
         conditions["payload"] = "varied records"
     if part == "http":

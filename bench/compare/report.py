@@ -1,7 +1,7 @@
 """Generates the charts and tables of the README and docs/reference/benchmarks.md from bench/results.
 
-They show the newest release, except for the parts that have been measured on an unreleased build since then. Each row
-comes from the run that is least favourable to queen, and so does each end of its range.
+Each row comes from the newest version with which it was measured. Of that version's runs, it shows the one that is
+least favourable to queen, and so does each end of its range.
 """
 
 import json
@@ -104,8 +104,9 @@ def verdict(row):
     return "ahead" if round(min(leads), 2) > 0 else "level"
 
 
-def title(workload):
-    return workload[0].upper() + workload[1:]
+def title(row):
+    mark = " †" if row["is_older"] else ""
+    return row["workload"][0].upper() + row["workload"][1:] + mark
 
 
 def group(rows, *fields):
@@ -175,7 +176,7 @@ def comparison_table(rows, versions):
             shown = f"**{shown}**" if value == best else shown
             return f"{shown} ({variant})" if variant else shown
 
-        name = title(rival["workload"]) if rival["workload"] != previous else ""
+        name = title(rival) if rival["workload"] != previous else ""
         values = [cell(rival["queen"])]
         for key in servers:
             values.append("<br>".join(cell(row["other"], variant(row)) for row in peers if system(row) == key) or "–")
@@ -200,7 +201,7 @@ def pair(row, peer):
 def durable_table(rows):
     lines = []
     for peers in group(rows, "workload"):
-        lines += [[title(row["workload"]) if row is peers[0] else "", *pair(row, row["peer"])] for row in peers]
+        lines += [[title(row) if row is peers[0] else "", *pair(row, row["peer"])] for row in peers]
     return markdown(["Workload", "queen", "Compared with", "Ratio"], lines, 1)
 
 
@@ -210,7 +211,7 @@ def reference_table(rows):
     for workload in group(rows, "workload"):
         for peers in group(workload, "metric"):
             for row in peers:
-                name = title(row["workload"]) if row is workload[0] else ""
+                name = title(row) if row is workload[0] else ""
                 lines.append([name, MEASURES[row["metric"]] if row is peers[0] else "", *pair(row, row["peer"])])
     return markdown(["Workload", "Measure", "queen", "Compared with", "Ratio"], lines, 2)
 
@@ -224,8 +225,7 @@ def readme_table(rows, versions):
     for label, patterns in README_ROWS.items():
         if peers := select(rows, *patterns):
             rival = min(peers, key=advantage)
-            mark = "†" if rival["version"].endswith(UNRELEASED) else ""
-            lines.append([label + mark, verdict(rival), *pair(rival, readme_peer(rival, versions))])
+            lines.append([label, verdict(rival), *pair(rival, readme_peer(rival, versions))])
     return markdown(["Workload", "Result", "queen", "Compared with", "Ratio"], lines, 2)
 
 
@@ -292,6 +292,14 @@ def describe_backlog_rounds(results):
     return f"{plural(results['runs'], 'run')} of {plural(results['rounds'], 'round')}."
 
 
+def describe_builds(rows):
+    older, newer = (
+        " or ".join(sorted({row["version"] for row in rows if row["is_older"] == is_older}))
+        for is_older in (True, False)
+    )
+    return f"Measured with {newer}, or with {older} where marked †." if older else f"Measured with {newer}."
+
+
 def describe_disk(results):
     return f"{results['file_system']}, where a small write and its `fsync` take {results['fsync_us']} µs"
 
@@ -345,13 +353,12 @@ def benchmark_sections(parts, rows, versions):
             libraries = ", ".join(dict.fromkeys(row["peer"] for row in results["rows"]))
             sections[part][0] += f" The NATS clients are {libraries}; {results['runtimes']}."
             sections[part].append("![Round trips per second](../charts/clients.svg)")
-        if part in sections and len({each["commit"] for each in parts.values()}) > 1:
-            sections[part][0] += f" Measured with {results['queen']}, commit {results['commit']}."
+        if part in sections:
+            sections[part][0] += f" {describe_builds(results['rows'])}"
         if part == "load":
             sections[part].append("![Latency of short calls](../charts/uneven-handlers.svg)")
     if sizes := [row for row in rows if row["metric"] in BYTES_PER_UNIT]:
-        builds = " or ".join(sorted({row["version"] for row in sizes}))
-        sections["memory"] = [f"Measured with {builds}.", comparison_table(sizes, versions)]
+        sections["memory"] = [describe_builds(sizes), comparison_table(sizes, versions)]
     return sections
 
 
@@ -375,29 +382,57 @@ def merge(conditions):
     return {key: " or ".join(texts) for key, texts in values.items()}
 
 
+def read_versions(out):
+    """Returns the saved runs of each version, from the newest to the oldest."""
+
+    def age(path):
+        return list(map(int, re.findall(r"\d+", path.name))), path.name.endswith(UNRELEASED)
+
+    directories = sorted((out / "bench/results").iterdir(), key=age, reverse=True)
+    return [[json.loads(path.read_text()) for path in sorted(each.glob("*.json"))] for each in directories]
+
+
+def current_results(versions, part):
+    """Yields each run that has current rows of the part, with those rows.
+
+    A run of the whole part replaces all results of older versions. A run with `--rows` replaces only its workloads.
+    """
+    replaced = set()
+    for runs in versions:
+        runs = [run for run in runs if part in run["parts"]]
+        for run in runs:
+            if rows := [row for row in run["parts"][part]["rows"] if row["workload"] not in replaced]:
+                yield run, rows
+        if any("selection" not in run["parts"][part] for run in runs):
+            return
+        replaced |= {row["workload"] for run in runs for row in run["parts"][part]["rows"]}
+
+
+def combine(part, current):
+    """Merges the conditions and the rows of a part's current runs, which start with the newest version."""
+    newest = current[0][0]["setup"]["queen"]
+    rows = []
+    for index, (run, measured) in enumerate(current):
+        version = run["setup"]["queen"]
+        rows += [row | {"run": index, "version": version, "is_older": version != newest} for row in measured]
+    combined = list(map(least_favourable, group(rows, "workload", "metric", "peer")))
+    # The most complete run determines the order of the rows. Those that it lacks come first.
+    most_complete = max((run["parts"][part]["rows"] for run, _ in current), key=len)
+    order = {row["workload"]: index for index, row in enumerate(most_complete)}
+    combined.sort(key=lambda row: order.get(row["workload"], -1))
+    run_counts = [{"runs": count} for count in sorted(len(row["by_run"]) for row in combined)]
+    return merge([run["setup"] | run["parts"][part] for run, _ in current] + run_counts) | {"rows": combined}
+
+
 def load(out):
-    """Returns the runs of the newest release and of later builds, and their combined results by part."""
-    newest = max((out / "bench/results").iterdir(), key=lambda path: list(map(int, re.findall(r"\d+", path.name))))
-    release = newest.name.removesuffix(UNRELEASED)
-    released, unreleased = (
-        [json.loads(path.read_text()) for path in sorted(newest.parent.glob(f"{version}/*.json"))]
-        for version in (release, release + UNRELEASED)
-    )
-    parts = {}
+    """Returns the runs that have current rows, and the combined results by part."""
+    versions = read_versions(out)
+    used, parts = [], {}
     for part in PARTS:
-        runs = [run for run in unreleased if part in run["parts"]] or released
-        measured = [run["setup"] | run["parts"][part] for run in runs if part in run["parts"]]
-        # The most complete run determines the order of the rows.
-        measured.sort(key=lambda results: -len(results["rows"]))
-        rows = []
-        for run, results in enumerate(measured):
-            rows += [row | {"run": run, "version": results["queen"]} for row in results["rows"]]
-        if rows:
-            combined = list(map(least_favourable, group(rows, "workload", "metric", "peer")))
-            # A run can repeat only some rows of a part.
-            run_counts = [{"runs": count} for count in sorted(len(row["by_run"]) for row in combined)]
-            parts[part] = merge(measured + run_counts) | {"rows": combined}
-    return released + unreleased, parts
+        if current := list(current_results(versions, part)):
+            used += [run for run, _ in current]
+            parts[part] = combine(part, current)
+    return [run for runs in versions for run in runs if run in used], parts
 
 
 def generate(out):
@@ -410,11 +445,11 @@ def generate(out):
     write(out / "docs/charts/clients.svg", clients_chart(rows, setup))
     peers = " and ".join(setup[key] for key in ("nats", "redis") if key in setup) or "the references"
 
-    def conditions(run_counts, link, mark=""):
+    def conditions(run_counts, link):
         builds = []
-        for version, count in sorted(run_counts.items()):
+        for version, count in run_counts.items():
             machine = merge(run["setup"] for run in runs if run["setup"]["queen"] == version)["machine"]
-            note = f" (unreleased{mark})" if version.endswith(UNRELEASED) else ""
+            note = " (unreleased)" if version.endswith(UNRELEASED) else ""
             builds.append(f"{version}{note} in [{plural(count, 'run')}]({link}) on {machine}")
         return f"Measured over loopback against {peers}: {', and '.join(builds)}."
 
@@ -422,7 +457,7 @@ def generate(out):
     sections["setup"] = [conditions(Counter(run["setup"]["queen"] for run in runs), "../../bench/results")]
     shown = [row for patterns in README_ROWS.values() for row in select(rows, *patterns)]
     run_counts = {same[0]["version"]: min(len(row["by_run"]) for row in same) for same in group(shown, "version")}
-    summary = [readme_table(rows, setup), conditions(run_counts, "bench/results", ", †")]
+    summary = [readme_table(rows, setup), conditions(run_counts, "bench/results")]
     update_page(out, "docs/reference/benchmarks.md", sections)
     update_page(out, "README.md", {"summary": summary})
 

@@ -19,7 +19,21 @@ PARTS = (
 # Follows the version of a build that has changes since that release.
 UNRELEASED = "+dev"
 WIDTH = 720
-QUEEN, NATS, REDIS, TEXT, MUTED = "#6f42c1", "#2a9d8f", "#e07b39", "#24292f", "#656d76"
+# The fill of each class of a chart, in the light and in the dark theme.
+COLORS = {
+    "background": ("#ffffff", "#0d1117"),
+    "stripe": ("#f6f8fa", "#161b22"),
+    "grid": ("#d0d7de", "#30363d"),
+    "text": ("#24292f", "#e6edf3"),
+    "muted": ("#656d76", "#9198a1"),
+    "queen": ("#6f42c1", "#b392f0"),
+    "nats": ("#2a9d8f", "#2a9d8f"),
+    "redis": ("#e07b39", "#e07b39"),
+    "ahead": ("#0969da", "#58a6ff"),
+    "level": ("#6e7781", "#9198a1"),
+    "behind": ("#bc4c00", "#f0883e"),
+}
+VERDICTS = {"ahead": "ahead", "level": "rounds disagree", "behind": "behind"}
 # The metrics that the tables show, with their names.
 MEASURES = {
     "p50, us": "Median latency",
@@ -36,24 +50,37 @@ MEASURES = {
     "server CPU per request, us": "Server CPU per request",
 }
 BYTES_PER_UNIT = {"bytes": 1, "RSS, KiB": 2**10, "RSS, MiB": 2**20}
-# The README's name for a row, and patterns for its workload, metric and peer. Of several peers, it shows the best.
-README_ROWS = {
-    "Ephemeral push, batches of 100": ("^push, batches of 100", "/s", ""),
-    "Ephemeral pop and ack, batches of 100": (r"^pop 100 \+ ack", "/s", ""),
-    "Ephemeral pop without acks, batches of 100": ("^pop 100 without acks", "/s", ""),
-    "Ephemeral push and pop, batches of 100": ("^push and pop, batches of 100", "/s", ""),
-    "Ephemeral push and pop, 4 KiB": ("^push and pop, 4 KiB", "/s", ""),
-    "Request/reply by push and pop": ("plain push and pop", "/s", ""),
-    "Request/reply by the `request` route": ("request route", "/s", ""),
+# The name of each row in the README's chart, and patterns for its workload, metric and peer. Of several peers, it
+# shows the best.
+CHART_ROWS = {
     "Calls, 64 callers": ("Rust, 64 callers", "/s", ""),
-    "Call latency with polling": ("1 caller, busy polling", "p50", ""),
-    "Call latency without polling": ("1 caller, no busy polling", "p50", ""),
+    "Median latency, 1 caller": ("1 caller, busy polling", "p50", ""),
+    "Median latency, 1 caller, no polling": ("1 caller, no busy polling", "p50", ""),
+    "p99 latency, 1 caller": ("1 caller, busy polling", "p99", ""),
     "CPU per call at 1,000/s": ("1,000 calls/s$", "CPU", ""),
+    "Request/reply by the request route": ("request route", "/s", ""),
+    "Request/reply by push and pop": ("plain push and pop", "/s", ""),
     "Fan-out to 100 subscribers": ("Fan-out", "/s", ""),
     "Memory, 10,000 subscriptions": ("10,000 subscriptions", "", ""),
+    "Ephemeral push, batches of 100": ("^push, batches of 100", "/s", ""),
+    "Ephemeral pop and ack, batches of 100": (r"^pop 100 \+ ack", "/s", ""),
+    "Ephemeral pop, no acks, batches of 100": ("^pop 100 without acks", "/s", ""),
+    "Ephemeral push and pop, batches of 100": ("^push and pop, batches of 100", "/s", ""),
+    "Ephemeral push and pop, 4 KiB": ("^push and pop, 4 KiB", "/s", ""),
     "Durable push, 64 clients": ("^push, 64 clients", "", "pgmq|with fsync"),
     "Durable push, 1 client": ("^push, 1 client", "", "pgmq|with fsync"),
+    "Empty jobs in Node.js, concurrency 8": ("^Node.js, no writes, concurrency 8", "", ""),
+    "Empty jobs in Node.js, concurrency 64": ("^Node.js, no writes, concurrency 64", "", ""),
 }
+# The rows whose values the README's table shows.
+TABLE_ROWS = [
+    "Calls, 64 callers",
+    "p99 latency, 1 caller",
+    "Request/reply by push and pop",
+    "Ephemeral pop and ack, batches of 100",
+    "Durable push, 64 clients",
+    "Durable push, 1 client",
+]
 UNEVEN = "8 workers, one call at a time each, 100 calls/s. Calls take 2 ms, but every 50th takes 500 ms."
 
 
@@ -96,12 +123,12 @@ def least_favourable(results):
 
 def verdict(row):
     """A range that includes 1 is level. Rounding to the printed digits can cancel a lead, but never a loss."""
-    leads = [ratio - 1 for ratio in row["ratio"]] if row["ratio"] else [row["queen"] - row["other"]]
+    margins = [ratio - 1 for ratio in row["ratio"]] if row["ratio"] else [row["queen"] - row["other"]]
     if not is_higher_better(row):
-        leads = [-lead for lead in leads]
-    if max(leads) < 0:
+        margins = [-margin for margin in margins]
+    if max(margins) < 0:
         return "behind"
-    return "ahead" if round(min(leads), 2) > 0 else "level"
+    return "ahead" if round(min(margins), 2) > 0 else "level"
 
 
 def title(row):
@@ -216,22 +243,51 @@ def reference_table(rows):
     return markdown(["Workload", "Measure", "queen", "Compared with", "Ratio"], lines, 2)
 
 
+def readme_rows(rows):
+    """Returns the row of the best peer for each name in the README's chart."""
+    selected = {name: select(rows, *patterns) for name, patterns in CHART_ROWS.items()}
+    return {name: min(peers, key=advantage) for name, peers in selected.items() if peers}
+
+
 def readme_peer(row, versions):
-    return row["peer"] if re.match("JetStream|pgmq", row["peer"]) else versions[system(row)].split()[0]
+    if re.match("JetStream|pgmq|BullMQ", row["peer"]):
+        return row["peer"].split(",")[0]
+    return versions[system(row)].split()[0]
 
 
-def readme_table(rows, versions):
+def readme_table(named_rows, versions):
     lines = []
-    for label, patterns in README_ROWS.items():
-        if peers := select(rows, *patterns):
-            rival = min(peers, key=advantage)
-            lines.append([label, verdict(rival), *pair(rival, readme_peer(rival, versions))])
-    return markdown(["Workload", "Result", "queen", "Compared with", "Ratio"], lines, 2)
+    for name in TABLE_ROWS:
+        if row := named_rows.get(name):
+            lines.append([name, *pair(row, readme_peer(row, versions)), VERDICTS[verdict(row)]])
+    return markdown(["Workload", "queen", "Compared with", "Ratio (range)", "Result"], lines, 1)
 
 
-def text(x, y, content, anchor="start", fill=TEXT, weight="normal"):
-    style = f'text-anchor="{anchor}" fill="{fill}" font-weight="{weight}"'
+def text(x, y, content, anchor="start", color="text", weight="normal"):
+    style = f'text-anchor="{anchor}" class="{color}" font-weight="{weight}"'
     return f'<text x="{x:.0f}" y="{y:.0f}" {style}>{escape(content)}</text>'
+
+
+def rectangle(x, y, width, height, color):
+    return f'<rect x="{x:.0f}" y="{y:.0f}" width="{width:.0f}" height="{height:.0f}" class="{color}"/>'
+
+
+def svg(heading, caption, elements, height, width=WIDTH):
+    """A chart has its own background, so it stays legible if the page's theme differs from the browser's."""
+    light, dark = (" ".join(f".{name}{{fill:{fills[theme]}}}" for name, fills in COLORS.items()) for theme in (0, 1))
+    return "\n".join(
+        [
+            f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" viewBox="0 0 {width} {height}"'
+            ' font-family="sans-serif" font-size="13">',
+            f"<title>{escape(heading)}</title>",
+            f"<style>{light} @media (prefers-color-scheme: dark) {{{dark}}}</style>",
+            rectangle(0, 0, width, height, "background"),
+            text(16, 24, heading, weight="bold"),
+            text(16, 44, caption, color="muted"),
+            *elements,
+            "</svg>\n",
+        ]
+    )
 
 
 def bar_chart(heading, caption, panels, versions):
@@ -241,29 +297,61 @@ def bar_chart(heading, caption, panels, versions):
     y = 76
     for name, row in panels.items():
         elements.append(text(16, y, name, weight="bold"))
-        bars = [("queen", row["queen"], QUEEN)]
-        bars.append((versions[system(row)], row["other"], NATS if system(row) == "nats" else REDIS))
-        for label, value, fill in bars:
+        bars = [("queen", row["queen"], "queen"), (versions[system(row)], row["other"], system(row))]
+        for label, value, color in bars:
             y += 21
             width = max(1, 490 * value / scale)
             elements += [
                 text(122, y, label, "end"),
-                f'<rect x="130" y="{y - 13}" width="{width:.0f}" height="17" fill="{fill}"/>',
+                rectangle(130, y - 13, width, 17, color),
                 text(136 + width, y, quantity(row, value)),
             ]
         y += 30
-    return "\n".join(
-        [
-            f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" viewBox="0 0 {WIDTH} {y - 12}"'
-            ' font-family="sans-serif" font-size="13">',
-            f"<title>{escape(heading)}</title>",
-            '<rect width="100%" height="100%" fill="white"/>',
-            text(16, 24, heading, weight="bold"),
-            text(16, 44, caption, fill=MUTED),
-            *elements,
-            "</svg>\n",
+    return svg(heading, caption, elements, y - 12)
+
+
+def leads(row):
+    """Returns the lower end of the range, the quotient and the upper end, such that above 1 is better for queen."""
+    _, low, high = row["ratio"]
+    return (low, quotient(row), high) if is_higher_better(row) else (1 / high, 1 / quotient(row), 1 / low)
+
+
+def ratio_chart(named_rows, versions):
+    """Draws each ratio as a dot and its range as a line, on a log scale."""
+    # A tiny run can measure zero, which that scale cannot show.
+    named_rows = {name: row for name, row in named_rows.items() if row["ratio"] and min(row["ratio"]) > 0}
+    exponents = [math.log2(lead) for row in named_rows.values() for lead in leads(row)]
+    first, last = math.floor(min([-1, *exponents])), math.ceil(max([1, *exponents]))
+    left, right, top, row_height = 420, WIDTH - 52, 92, 23
+    bottom = top + row_height * len(named_rows)
+
+    def x(lead):
+        return left + (right - left) * (math.log2(lead) - first) / (last - first)
+
+    elements = [rectangle(8, y, WIDTH - 16, row_height, "stripe") for y in range(top, bottom, 2 * row_height)]
+    for exponent in range(first, last + 1):
+        tick = 2**exponent
+        elements.append(rectangle(x(tick), top, 1, bottom - top, "grid" if exponent else "text"))
+        elements.append(text(x(tick), bottom + 17, str(tick) if tick >= 1 else f"1/{2**-exponent}", "middle", "muted"))
+    for (name, row), y in zip(named_rows.items(), range(top + row_height // 2, bottom, row_height)):
+        low, middle, high = leads(row)
+        elements += [
+            text(16, y + 5, name),
+            text(285, y + 5, readme_peer(row, versions), color="muted"),
+            rectangle(x(low), y - 1, x(high) - x(low), 2, verdict(row)),
+            f'<circle cx="{x(middle):.1f}" cy="{y}" r="4" class="{verdict(row)}"/>',
+            text(WIDTH - 12, y + 5, format_ratio(middle), "end", verdict(row)),
         ]
-    )
+    elements += [
+        text(16, top - 10, "Workload", weight="bold"),
+        text(285, top - 10, "Compared with", weight="bold"),
+        text(x(1) - 8, top - 10, "← behind", "end", "behind", "bold"),
+        text(x(1) + 8, top - 10, "ahead →", "start", "ahead", "bold"),
+        text(16, 62, "Grey: the rounds disagree. Latency, CPU and memory are inverted: right is better.", color="muted"),
+    ]
+    heading = "queen relative to the best other broker measured (log scale)"
+    caption = "The dot is the ratio of the medians, and the line its range over the rounds."
+    return svg(heading, caption, elements, bottom + 30)
 
 
 def uneven_chart(rows, versions):
@@ -455,9 +543,12 @@ def generate(out):
 
     sections = benchmark_sections(parts, rows, setup)
     sections["setup"] = [conditions(Counter(run["setup"]["queen"] for run in runs), "../../bench/results")]
-    shown = [row for patterns in README_ROWS.values() for row in select(rows, *patterns)]
-    run_counts = {same[0]["version"]: min(len(row["by_run"]) for row in same) for same in group(shown, "version")}
-    summary = [readme_table(rows, setup), conditions(run_counts, "bench/results")]
+    shown = readme_rows(rows)
+    write(out / "docs/charts/ratios.svg", ratio_chart(shown, setup))
+    by_version = group(shown.values(), "version")
+    run_counts = {same[0]["version"]: min(len(row["by_run"]) for row in same) for same in by_version}
+    chart = "![The ratios of queen to other brokers, with their ranges](docs/charts/ratios.svg)"
+    summary = [chart, readme_table(shown, setup), conditions(run_counts, "bench/results")]
     update_page(out, "docs/reference/benchmarks.md", sections)
     update_page(out, "README.md", {"summary": summary})
 

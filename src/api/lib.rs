@@ -3,7 +3,7 @@
 //!
 //! The handlers live with their features, and `queen_server` lists them. Most use serde derive
 //! through [`Request::json`] and [`JsonResponse::new`]. Push, pop and ack use the hand-written
-//! helpers in `json` and `write_json`, which avoid allocation.
+//! helpers in `json` and `write_json`, which reduce allocation.
 
 mod body;
 mod cursor;

@@ -1,5 +1,5 @@
 //! Authentication and authorization. The principal and access level come from a bearer token, and
-//! the tenant from the token or a header. Checks run on the connection's core.
+//! the tenant from the token or a header. Tokens are verified on the connection's core.
 
 mod access;
 mod crypto;

@@ -5,8 +5,8 @@
 //! and *pause switches* (which turn a feature off for all tenants).
 //!
 //! [`Catalog`] runs on its own thread and connection. It commits clients' changes before they take
-//! effect (`write`), and polls a revision counter for changes by other brokers or by SQL (`sync`).
-//! The statements are in `connection`, `changes` and `store`.
+//! effect (`write`), except that a pause switch applies first. It polls a revision counter for
+//! changes by other brokers or by SQL (`sync`). Most statements are in `sql/`.
 
 pub mod api;
 mod changes;

@@ -1,4 +1,4 @@
-//! The entry point. Plain `queen` runs the broker, and `queen COMMAND` is a client for it.
+//! The entry point. Plain `queen` runs the broker, and `queen COMMAND` runs a client or a tool.
 //!
 //! `command` lists the commands, `client` sends their HTTP requests and `output` prints the results.
 

@@ -2,9 +2,9 @@
 //!
 //! The `heartbeat` thread maintains this broker's row in PostgreSQL (`store`), watches the other
 //! rows (`detector`) and publishes a `view`: the current brokers and leaders. Each log group, a set
-//! of tenants, has one leader for its durable requests. The election only decides where requests
-//! go. Safety comes from the durable engine, which checks its term (a fencing token) in every
-//! transaction.
+//! of tenants, has one leader for its durable requests. The election decides where requests go
+//! and which broker may start a term. Safety comes from the durable engine, which checks its term
+//! (a fencing token) in every write transaction.
 //!
 //! Each shard core has its own peer connections, so forwarding adds no thread hop:
 //!

@@ -1,7 +1,8 @@
 //! Broker configuration, read once at startup from flags and environment variables.
 //!
 //! `settings` defines and documents each setting, `parse` reads their values, and `load` checks
-//! them against each other and the host to produce a [`Config`]. All errors are reported together.
+//! them against each other and the host to produce a [`Config`]. Errors are reported together,
+//! except that a malformed command line is reported alone.
 
 mod cgroup;
 mod cpu_division;

@@ -2,8 +2,9 @@
 //!
 //! A route handler in a feature's `api` module turns a request into a [`types::Command`] or a
 //! [`query::Query`]. The [`engine`] executes commands against the `cache` and commits them through
-//! [`storage`], and [`api`] encodes its replies. Listings and statistics bypass the engine and run
-//! in the [`query`] pool. Start with [`engine`]; `docs/internals/architecture.md` has the layers of modules.
+//! [`storage`], and [`api`] encodes its replies. Most listings and statistics bypass the engine and
+//! run in the [`query`] pool. Start with [`engine`]; `docs/internals/architecture.md` has the layers
+//! of modules.
 
 // The threads that the server starts, and the values that it exchanges with them.
 pub mod api;

@@ -1,5 +1,6 @@
 //! Sans-I/O HTTP/1.1 (RFC 9110, RFC 9112): request parsing, chunked bodies, URL decoding and
-//! response encoding. Parsing is strict: malformed input is a [`ParseError`].
+//! response encoding. Parsing is strict: malformed input is a [`ParseError`], except that a request
+//! target may contain some characters that RFC 3986 requires to be escaped, such as `|` and `[`.
 
 mod chunked;
 mod control_headers;

@@ -1,8 +1,8 @@
 //! Building blocks for monitoring: counters, histograms, time series, the Prometheus format and
 //! logs.
 //!
-//! Each thread writes only its own counters. `queen_server::monitoring` sums and reports
-//! them.
+//! Each `LocalCounter` is written by one thread at a time. `queen_server::monitoring` sums and
+//! reports the counters.
 
 mod calls;
 mod counters;

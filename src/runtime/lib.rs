@@ -1,6 +1,6 @@
 //! Abstraction over the async runtime: sockets with owned buffers, timers and task spawning.
 //!
-//! Each thread runs its own single-threaded runtime: monoio on io_uring or epoll, or glommio with
+//! Each call of `run` starts a single-threaded runtime: monoio on io_uring or epoll, or glommio with
 //! the `glommio` feature. Wakers must not cross threads; use a [`Notifier`] to wake another thread.
 
 mod clock;

@@ -44,7 +44,7 @@ pub const CURSORS_MAX: usize = 4_194_304;
 /// Ephemeral queues per broker.
 pub const QUEUES_MAX: usize = 4_194_304;
 
-/// Tenants per broker. Further tenants are rejected; none is evicted.
+/// Tenants per broker. At the limit, a new one is rejected unless unused ones can be removed.
 pub const TENANTS_MAX: usize = 10_000;
 
 /// Length of a bearer token. Verified tokens are cached.

@@ -1,6 +1,6 @@
 //! Request/reply and publish/subscribe with queen's services and topics.
 //!
-//! A [`Client`] keeps one session with a broker, over which it can both serve and call:
+//! A [`Client`] keeps one active session with a broker, over which it can both serve and call:
 //!
 //! ```no_run
 //! use std::time::Duration;

@@ -1,7 +1,8 @@
 //! The frames of a session, for the broker and the Rust library. `docs/reference/sessions.md` specifies them.
 //!
 //! A text message has control frames, which are JSON. A binary message has data frames, each of which
-//! is a [`Header`] followed by a name, headers and a payload.
+//! is a [`Header`] followed by a name, headers and a payload. A large data frame that is sent to a
+//! browser continues in the following messages.
 
 use serde::de::IgnoredAny;
 

@@ -4,11 +4,11 @@
 //! request is *blocked* while it waits for a cache load, a task (database work that a worker runs
 //! for it) or an earlier request. A long poll is *parked* while it waits for messages.
 //!
-//! The scheduler performs no I/O and reads no clock. Its driver repeats four phases: deliver
-//! finished jobs and new requests, [`Scheduler::plan`] a batch, commit it, and report the outcome
-//! with [`Scheduler::finish`]. A blocked request delays only later requests that share one of its
-//! [`order_keys`], such as pushes to the same partition. Tenants take turns, and share the limits
-//! on requests fairly.
+//! The scheduler performs no I/O, and reads a clock only to measure how long a request took to
+//! reach it. Its driver repeats four phases: deliver finished jobs and new requests,
+//! [`Scheduler::plan`] a batch, commit it, and report the outcome with [`Scheduler::finish`]. A
+//! blocked request delays only later requests that share one of its [`order_keys`], such as pushes
+//! to the same partition. Tenants take turns, and share the limits on requests fairly.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

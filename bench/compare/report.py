@@ -250,9 +250,9 @@ def readme_rows(rows):
 
 
 def readme_peer(row, versions):
-    if re.match("JetStream|pgmq|BullMQ", row["peer"]):
-        return row["peer"].split(",")[0]
-    return versions[system(row)].split()[0]
+    if row["peer"].startswith("BullMQ"):
+        return "BullMQ with fsync"
+    return row["peer"] if re.match("JetStream|pgmq", row["peer"]) else versions[system(row)].split()[0]
 
 
 def readme_table(named_rows, versions):
@@ -310,7 +310,7 @@ def bar_chart(heading, caption, panels, versions):
     return svg(heading, caption, elements, y - 12)
 
 
-def leads(row):
+def oriented_ratios(row):
     """Returns the lower end of the range, the quotient and the upper end, such that above 1 is better for queen."""
     _, low, high = row["ratio"]
     return (low, quotient(row), high) if is_higher_better(row) else (1 / high, 1 / quotient(row), 1 / low)
@@ -320,13 +320,13 @@ def ratio_chart(named_rows, versions):
     """Draws each ratio as a dot and its range as a line, on a log scale."""
     # A tiny run can measure zero, which that scale cannot show.
     named_rows = {name: row for name, row in named_rows.items() if row["ratio"] and min(row["ratio"]) > 0}
-    exponents = [math.log2(lead) for row in named_rows.values() for lead in leads(row)]
+    exponents = [math.log2(ratio) for row in named_rows.values() for ratio in oriented_ratios(row)]
     first, last = math.floor(min([-1, *exponents])), math.ceil(max([1, *exponents]))
     left, right, top, row_height = 420, WIDTH - 52, 92, 23
     bottom = top + row_height * len(named_rows)
 
-    def x(lead):
-        return left + (right - left) * (math.log2(lead) - first) / (last - first)
+    def x(ratio):
+        return left + (right - left) * (math.log2(ratio) - first) / (last - first)
 
     elements = [rectangle(8, y, WIDTH - 16, row_height, "stripe") for y in range(top, bottom, 2 * row_height)]
     for exponent in range(first, last + 1):
@@ -334,7 +334,7 @@ def ratio_chart(named_rows, versions):
         elements.append(rectangle(x(tick), top, 1, bottom - top, "grid" if exponent else "text"))
         elements.append(text(x(tick), bottom + 17, str(tick) if tick >= 1 else f"1/{2**-exponent}", "middle", "muted"))
     for (name, row), y in zip(named_rows.items(), range(top + row_height // 2, bottom, row_height)):
-        low, middle, high = leads(row)
+        low, middle, high = oriented_ratios(row)
         elements += [
             text(16, y + 5, name),
             text(285, y + 5, readme_peer(row, versions), color="muted"),
@@ -347,9 +347,11 @@ def ratio_chart(named_rows, versions):
         text(285, top - 10, "Compared with", weight="bold"),
         text(x(1) - 8, top - 10, "← behind", "end", "behind", "bold"),
         text(x(1) + 8, top - 10, "ahead →", "start", "ahead", "bold"),
-        text(16, 62, "Grey: the rounds disagree. Latency, CPU and memory are inverted: right is better.", color="muted"),
+        text(
+            16, 62, "Grey: the rounds disagree. Latency, CPU and memory are inverted: right is better.", color="muted"
+        ),
     ]
-    heading = "queen relative to the best other broker measured (log scale)"
+    heading = "queen relative to the best other broker with the same durability (log scale)"
     caption = "The dot is the ratio of the medians, and the line its range over the rounds."
     return svg(heading, caption, elements, bottom + 30)
 
@@ -385,7 +387,9 @@ def describe_builds(rows):
         " or ".join(sorted({row["version"] for row in rows if row["is_older"] == is_older}))
         for is_older in (True, False)
     )
-    return f"Measured with {newer}, or with {older} where marked †." if older else f"Measured with {newer}."
+    if older and newer:
+        return f"Measured with {newer}, or with {older} where marked †."
+    return f"Measured with {newer or older}."
 
 
 def describe_disk(results):

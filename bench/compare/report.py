@@ -322,13 +322,14 @@ def ratio_chart(named_rows, versions):
     named_rows = {name: row for name, row in named_rows.items() if row["ratio"] and min(row["ratio"]) > 0}
     exponents = [math.log2(ratio) for row in named_rows.values() for ratio in oriented_ratios(row)]
     first, last = math.floor(min([-1, *exponents])), math.ceil(max([1, *exponents]))
-    left, right, top, row_height = 420, WIDTH - 52, 92, 23
+    width, peer_x, left, right = 830, 300, 450, 766
+    top, row_height = 102, 23
     bottom = top + row_height * len(named_rows)
 
     def x(ratio):
         return left + (right - left) * (math.log2(ratio) - first) / (last - first)
 
-    elements = [rectangle(8, y, WIDTH - 16, row_height, "stripe") for y in range(top, bottom, 2 * row_height)]
+    elements = [rectangle(8, y, width - 16, row_height, "stripe") for y in range(top, bottom, 2 * row_height)]
     for exponent in range(first, last + 1):
         tick = 2**exponent
         elements.append(rectangle(x(tick), top, 1, bottom - top, "grid" if exponent else "text"))
@@ -337,14 +338,14 @@ def ratio_chart(named_rows, versions):
         low, middle, high = oriented_ratios(row)
         elements += [
             text(16, y + 5, name),
-            text(285, y + 5, readme_peer(row, versions), color="muted"),
+            text(peer_x, y + 5, readme_peer(row, versions), color="muted"),
             rectangle(x(low), y - 1, x(high) - x(low), 2, verdict(row)),
             f'<circle cx="{x(middle):.1f}" cy="{y}" r="4" class="{verdict(row)}"/>',
-            text(WIDTH - 12, y + 5, format_ratio(middle), "end", verdict(row)),
+            text(width - 16, y + 5, format_ratio(middle), "end", verdict(row)),
         ]
     elements += [
         text(16, top - 10, "Workload", weight="bold"),
-        text(285, top - 10, "Compared with", weight="bold"),
+        text(peer_x, top - 10, "Compared with", weight="bold"),
         text(x(1) - 8, top - 10, "← behind", "end", "behind", "bold"),
         text(x(1) + 8, top - 10, "ahead →", "start", "ahead", "bold"),
         text(
@@ -353,7 +354,7 @@ def ratio_chart(named_rows, versions):
     ]
     heading = "queen relative to the best other broker with the same durability (log scale)"
     caption = "The dot is the ratio of the medians, and the line its range over the rounds."
-    return svg(heading, caption, elements, bottom + 30)
+    return svg(heading, caption, elements, bottom + 30, width)
 
 
 def uneven_chart(rows, versions):

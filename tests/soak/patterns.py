@@ -127,11 +127,13 @@ async def request_with_inbox(connection, id):
 
 async def echo_in_room(connection, queue, room, query, id, copies=1):
     """Pushes to a room, and expects the subscriber that pops with `query` to receive that."""
-    pop = f"pop?queue={queue}&{query}&autoAck=true"
-    await connection.send(pop)
+    pop = f"pop?queue={queue}&{query}&autoAck=true&batch=1000"
+    # A new group starts at the oldest message, and would keep a full queue full until it has caught up.
+    while (await connection.send(pop)).get("messages"):
+        pass
     await connection.send("push", {"queue": queue, "partition": str(room), "messages": copies * [{"payload": id}]})
     await asyncio.sleep(0.05 if copies == 1 else 0.25)
-    while messages := (await connection.send(f"{pop}&batch=1000")).get("messages"):
+    while messages := (await connection.send(pop)).get("messages"):
         if any(message["payload"] == id for message in messages):
             return "ok"
     return "not delivered"

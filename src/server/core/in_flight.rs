@@ -77,11 +77,10 @@ impl SplitAcks {
     /// Groups acks by owning shard. Returns the tracking state and one request per shard.
     pub(crate) fn split(
         ack: Ack<'static>,
-        owner: impl Fn(&str) -> u16,
+        owners: Vec<u16>,
     ) -> (SplitAcks, Vec<(u16, Ack<'static>)>) {
         let mut parts: Vec<(u16, Vec<usize>)> = Vec::new();
-        for (index, item) in ack.acks.iter().enumerate() {
-            let owner = owner(&item.id);
+        for (index, owner) in owners.into_iter().enumerate() {
             match parts.iter_mut().find(|(known, _)| *known == owner) {
                 Some((_, indices)) => indices.push(index),
                 None => parts.push((owner, vec![index])),
@@ -151,7 +150,7 @@ mod tests {
             group: GroupName::QUEUE_MODE,
             acks: vec![item("b1"), item("a1"), item("b2")],
         };
-        let (mut pending, requests) = SplitAcks::split(ack, |id| u16::from(id.starts_with('b')));
+        let (mut pending, requests) = SplitAcks::split(ack, vec![1, 0, 1]);
         assert_eq!(requests.len(), 2);
         assert_eq!((requests[0].0, requests[0].1.acks.len()), (1, 2));
         assert!(!pending.join(0, Reply::Acked(vec![AckOutcome::Stale])));

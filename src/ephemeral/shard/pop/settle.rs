@@ -11,7 +11,7 @@ use crate::shard::partition::Ring;
 use crate::shard::queue::lifecycle::RingOutcome;
 use crate::shard::{Effect, Shard};
 use crate::types::{
-    Ack, AckOutcome, AckStatus, Delivered, GroupId, MessageId, Popped, Reply, parse_decimal,
+    Ack, AckOutcome, AckStatus, Delivered, GroupId, IdPrefix, MessageId, Popped, Reply,
 };
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
@@ -44,10 +44,9 @@ impl Shard {
                 (Some(id), Some((queue, group)))
                     if let Some(ring) = self.find_ring_of(queue, id.partition, group) =>
                 {
-                    // The ids of a ring differ only in the sequence at their end.
-                    let prefix = item.id.trim_end_matches(|it: char| it.is_ascii_digit());
+                    let prefix = IdPrefix::of(&item.id);
                     let run = items.iter().map_while(|it| {
-                        Some((parse_decimal(it.id.strip_prefix(prefix)?)?, it.status, it.attempts))
+                        Some((prefix.sequence_of(&it.id)?, it.status, it.attempts))
                     });
                     self.settle(event, ring, group, run, |outcome| outcomes.push(outcome));
                 }

@@ -71,6 +71,11 @@ class Http(Connection):
         self.send(path, body)
         return self.receive(status)
 
+    def frames_between_shards(self):
+        self._write(b"GET /metrics/prometheus HTTP/1.1\r\nhost: localhost\r\n\r\n")
+        lines = self._read_response(200).splitlines()
+        return sum(int(line.split()[1]) for line in lines if line.startswith(b"queen_core_hops_total{"))
+
 
 class Session(Connection):
     """Sends the same frames as the libraries; see docs/reference/sessions.md."""

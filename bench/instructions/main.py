@@ -47,7 +47,8 @@ def main():
     failures = []
     print(f"{'Operation':<28}{'Instructions':>13}{'Budget':>10}{'Change':>9}")
     for name in names:
-        shards = 8 if name.endswith("_8_shards") else 1
+        suffix = re.search(r"_(\d+)_shards$", name)
+        shards = int(suffix[1]) if suffix else 1
         with counted_broker(program, TARGET / f"instructions/{name}.callgrind", shards) as broker:
             instructions = OPERATIONS[name](broker)
         change = instructions / budget[name] - 1

@@ -70,9 +70,37 @@ def http_push_pop(broker, payloads):
     return broker.count(push_and_pop, 1000 if len(payloads) == 1 else 200) / len(payloads)
 
 
-def http_push_pop_ack(broker, payloads):
+def client_of_other_shard(broker):
+    """Returns a connection whose requests for the queue `jobs` cross to another shard."""
+    # An open connection makes the broker choose another shard for the next one.
+    clients = [Http(broker) for _ in range(broker.shards)]
+    for client in clients:
+        frames = client.frames_between_shards()
+        client.call(201, "push", {"queue": "jobs", "messages": [{"payload": PAYLOAD}]})
+        has_crossed = client.frames_between_shards() > frames
+        client.call(200, "pop?queue=jobs&autoAck=true")
+        if has_crossed:
+            return client
+    raise RuntimeError("all connections are on the shard of the queue")
+
+
+def pipelined_pushes(broker):
+    """Sends 16 pushes in one write to a full `dropOldest` queue on another shard, and counts per push."""
+    client = client_of_other_shard(broker)
+    client.call(201, "configure", {"queue": "jobs", "options": {"maxLength": 100, "policy": "dropOldest"}})
+    pushes = 16 * [("push", {"queue": "jobs", "messages": [{"payload": PAYLOAD}]})]
+
+    def push():
+        client.pipeline(*pushes)
+        for _ in pushes:
+            client.receive(201)
+
+    return broker.count(push, times=400) / len(pushes)
+
+
+def http_push_pop_ack(broker, payloads, connect=Http):
     """Pushes a batch, pops it with a lease and acks it in one request, and counts per message."""
-    client = Http(broker)
+    client = connect(broker)
     body = {"queue": "jobs", "messages": [{"payload": payload} for payload in payloads]}
 
     def push_pop_and_ack():
@@ -181,6 +209,8 @@ OPERATIONS = {
     "call": lambda broker: session_calls(broker, PAYLOAD, batch=1),
     "call_batched": lambda broker: session_calls(broker, PAYLOAD, batch=32),
     "call_batched_4k": lambda broker: session_calls(broker, RECORDS, batch=32),
+    "pipelined_push_2_shards": pipelined_pushes,
+    "orders_pop_ack_2_shards": lambda broker: http_push_pop_ack(broker, [order(3)] * 100, client_of_other_shard),
     "http_push_8_shards": http_push,
     "presence_8_shards": presence_push,
     "call_8_shards": calls_across_shards,

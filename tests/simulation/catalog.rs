@@ -168,7 +168,7 @@ impl Harness {
             other => panic!("{other:?}"),
         };
         let home = routing::owner(TENANT, queue.as_str(), DEFAULT_PARTITION, SHARDS);
-        let forwarded = ShardRequest { request_id, tenant: TENANT, command };
+        let forwarded = ShardRequest { request_id, tenant: TENANT, command, reply: None };
         self.engine.send(home, Frame::Request(Box::new(forwarded)));
         let _ = self.engine.take_wakeups();
     }

@@ -8,7 +8,7 @@ use queen_api::ErrorEnvelope;
 use queen_durable::api::DurableContext;
 use queen_durable::query::Cancellation;
 use queen_ephemeral::api::Response;
-use queen_ephemeral::types::{Ack, AckItem, AckOutcome, Command, Pop, Reply};
+use queen_ephemeral::types::{Ack, AckItem, AckOutcome, Command, Pop};
 use queen_types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
 
 #[derive(Debug)]
@@ -64,6 +64,7 @@ impl LongPoll {
 /// Reassembles the results of an ack request that was split across shards.
 #[derive(Debug)]
 pub(crate) struct SplitAcks {
+    /// An id is empty while it is on its shard.
     acks: Vec<AckItem<'static>>,
     outcomes: Vec<AckOutcome>,
     /// Each shard, with the indices of its acks in the request.
@@ -76,7 +77,7 @@ pub(crate) struct SplitAcks {
 impl SplitAcks {
     /// Groups acks by owning shard. Returns the tracking state and one request per shard.
     pub(crate) fn split(
-        ack: Ack<'static>,
+        mut ack: Ack<'static>,
         owners: Vec<u16>,
     ) -> (SplitAcks, Vec<(u16, Ack<'static>)>) {
         let mut parts: Vec<(u16, Vec<usize>)> = Vec::new();
@@ -86,10 +87,14 @@ impl SplitAcks {
                 None => parts.push((owner, vec![index])),
             }
         }
-        let part_of = |indices: &Vec<usize>| Ack {
+        let mut take_item = |&index: &usize| {
+            let item = &mut ack.acks[index];
+            AckItem { id: std::mem::take(&mut item.id), ..*item }
+        };
+        let mut part_of = |indices: &Vec<usize>| Ack {
             queue: ack.queue.clone(),
             group: ack.group.clone(),
-            acks: indices.iter().map(|&index| ack.acks[index].clone()).collect(),
+            acks: indices.iter().map(&mut take_item).collect(),
         };
         let requests = parts.iter().map(|(owner, indices)| (*owner, part_of(indices))).collect();
         let pending = SplitAcks {
@@ -102,17 +107,18 @@ impl SplitAcks {
         (pending, requests)
     }
 
-    /// Records one shard's reply. Returns `true` once all shards have replied.
-    pub(crate) fn join(&mut self, owner: u16, reply: Reply) -> bool {
+    /// Records one shard's response. Returns `true` once all shards have replied.
+    pub(crate) fn join(&mut self, owner: u16, response: Response<'static>) -> bool {
         let part = self.parts.iter().find(|(known, _)| *known == owner);
         let (_, indices) = part.expect("reply from a shard that received no acks");
-        match reply {
-            Reply::Acked(outcomes) => {
-                for (&index, outcome) in indices.iter().zip(outcomes) {
+        match response {
+            Response::Acked(acks, outcomes) => {
+                for ((&index, item), outcome) in indices.iter().zip(acks).zip(outcomes) {
+                    self.acks[index] = item;
                     self.outcomes[index] = outcome;
                 }
             }
-            Reply::Rejected(err) => self.rejection = Some(err),
+            Response::Rejected(err) => self.rejection = Some(err),
             _ => unreachable!("unexpected reply to an ack"),
         }
         self.remaining -= 1;
@@ -139,7 +145,7 @@ mod tests {
     use queen_types::{GroupName, QueueName};
 
     #[test]
-    fn outcomes_keep_request_order() {
+    fn ids_and_outcomes_keep_request_order() {
         let item = |id: &'static str| AckItem {
             id: Cow::Borrowed(id),
             status: AckStatus::Completed,
@@ -151,13 +157,14 @@ mod tests {
             acks: vec![item("b1"), item("a1"), item("b2")],
         };
         let (mut pending, requests) = SplitAcks::split(ack, vec![1, 0, 1]);
-        assert_eq!(requests.len(), 2);
-        assert_eq!((requests[0].0, requests[0].1.acks.len()), (1, 2));
-        assert!(!pending.join(0, Reply::Acked(vec![AckOutcome::Stale])));
+        let [(1, two_acks), (0, one_ack)] = <[_; 2]>::try_from(requests).unwrap() else {
+            panic!("wrong shards");
+        };
+        assert!(!pending.join(0, Response::Acked(one_ack.acks, vec![AckOutcome::Stale])));
         let from_shard_1 = vec![AckOutcome::Acked, AckOutcome::Redelivered];
-        assert!(pending.join(1, Reply::Acked(from_shard_1)));
-        let response = pending.finish();
-        let expected = [AckOutcome::Acked, AckOutcome::Stale, AckOutcome::Redelivered];
-        assert!(matches!(response, Response::Acked(_, outcomes) if outcomes == expected));
+        assert!(pending.join(1, Response::Acked(two_acks.acks, from_shard_1)));
+        let Response::Acked(acks, outcomes) = pending.finish() else { panic!("rejected") };
+        assert_eq!(Vec::from_iter(acks.iter().map(|item| &*item.id)), ["b1", "a1", "b2"]);
+        assert_eq!(outcomes, [AckOutcome::Acked, AckOutcome::Stale, AckOutcome::Redelivered]);
     }
 }

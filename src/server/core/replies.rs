@@ -1,7 +1,7 @@
 //! Routes the shard's effects, and matches replies to the requests of this core. The other modules
 //! of `core` call this after each input to the shard. A matched reply becomes a [`Completion`].
 
-use super::frame::{Frame, ReplyFrame};
+use super::frame::{Frame, ReplyFrame, ShardRequest};
 use super::in_flight::PendingRequest;
 use super::{Completion, Response, ShardCore};
 use queen_ephemeral::api::Response as EphemeralResponse;
@@ -11,7 +11,7 @@ use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 impl ShardCore {
     /// Routes the shard's effects to their destinations. The reply to `current` is returned
-    /// instead.
+    /// instead, unless it is [`Reply::Missed`].
     pub(super) fn dispatch_effects(&mut self, current: Option<RequestId>) -> Option<Reply> {
         // Most commands produce only their own reply.
         if let [Effect::Reply { request_id, reply }] = &self.effects[..]
@@ -25,16 +25,15 @@ impl ShardCore {
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
             match effect {
-                Effect::Reply { request_id, reply } if Some(request_id) == current => match reply {
-                    Reply::Missed => self.missed.push_back(request_id),
-                    reply => {
-                        assert!(current_reply.is_none(), "duplicate reply");
-                        current_reply = Some(reply);
-                    }
-                },
+                Effect::Reply { request_id, reply }
+                    if Some(request_id) == current && !matches!(reply, Reply::Missed) =>
+                {
+                    assert!(current_reply.is_none(), "duplicate reply");
+                    current_reply = Some(reply);
+                }
                 Effect::Reply { request_id, .. } if request_id == RequestId::NONE => {}
                 Effect::Reply { request_id, reply } if request_id.core == self.core => {
-                    self.on_reply(self.core, request_id, reply);
+                    self.on_reply(request_id, reply);
                 }
                 Effect::Reply { request_id, reply } => {
                     let frame = Frame::Reply(Box::new(ReplyFrame { request_id, reply }));
@@ -65,20 +64,44 @@ impl ShardCore {
         }
     }
 
-    /// Handles a reply to one of this core's requests. Split acks complete with their last part.
-    pub(super) fn on_reply(&mut self, from: u16, request_id: RequestId, reply: Reply) {
+    /// Handles a request of this core that shard `from` has answered at once, or was never sent.
+    #[inline]
+    pub(super) fn on_returned(&mut self, from: u16, request: ShardRequest) {
+        let ShardRequest { request_id, command, reply, .. } = request;
+        let reply = reply.expect("a returned request has a reply");
+        match command {
+            Command::Ack(_) => {
+                self.on_acked(from, request_id, EphemeralResponse::new(command, reply))
+            }
+            _ => self.on_reply(request_id, reply),
+        }
+    }
+
+    /// Handles the response of shard `from` to acks. Split acks complete with their last part.
+    pub(super) fn on_acked(
+        &mut self,
+        from: u16,
+        request_id: RequestId,
+        mut response: EphemeralResponse<'static>,
+    ) {
+        if let Some(PendingRequest::Acks(mut parts)) = self.in_flight.remove(&request_id) {
+            if !parts.join(from, response) {
+                self.in_flight.insert(request_id, PendingRequest::Acks(parts));
+                return;
+            }
+            response = parts.finish();
+        }
+        let response = Response::Ephemeral(response);
+        self.completions.push_back(Completion { request_id, response });
+    }
+
+    /// Handles the reply to any other request of this core.
+    pub(super) fn on_reply(&mut self, request_id: RequestId, reply: Reply) {
         if matches!(reply, Reply::Missed) {
             self.missed.push_back(request_id);
             return;
         }
         let response = match self.in_flight.remove(&request_id) {
-            Some(PendingRequest::Acks(mut parts)) => {
-                if !parts.join(from, reply) {
-                    self.in_flight.insert(request_id, PendingRequest::Acks(parts));
-                    return;
-                }
-                parts.finish()
-            }
             Some(PendingRequest::Command(command) | PendingRequest::Depth(command, _)) => {
                 EphemeralResponse::new(command, reply)
             }
@@ -105,10 +128,10 @@ impl ShardCore {
         let core = wait.core;
         let (tenant, pop) = wait.to_retry(now).expect("only pops without a partition can miss");
         if wait.half_closed {
-            self.on_reply(self.core, request_id, Reply::Gone);
+            self.on_reply(request_id, Reply::Gone);
         } else if self.stopping || wait.deadline <= now {
             let empty = Reply::Popped(self.shard.empty_pop(tenant, pop.queue.as_str()));
-            self.on_reply(self.core, request_id, empty);
+            self.on_reply(request_id, empty);
         } else if core == self.core {
             self.park_again(now, request_id, tenant, pop);
         } else {
@@ -124,7 +147,7 @@ impl ShardCore {
         pop: Pop<'static>,
     ) {
         if self.registry.paused() {
-            self.on_reply(self.core, request_id, Reply::Rejected(RequestError::Paused));
+            self.on_reply(request_id, Reply::Rejected(RequestError::Paused));
             return;
         }
         let mut command = Command::Pop(pop);

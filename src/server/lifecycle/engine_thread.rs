@@ -164,7 +164,7 @@ impl ShardCores {
         };
         let shards = self.registry.config().shards;
         let home = routing::owner(tenant, queue.as_str(), DEFAULT_PARTITION, shards);
-        let request = ShardRequest { request_id, tenant, command };
+        let request = ShardRequest { request_id, tenant, command, reply: None };
         self.sender.mesh().send(home, Frame::Request(Box::new(request)));
     }
 

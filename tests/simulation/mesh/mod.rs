@@ -33,7 +33,7 @@ use crate::{FAILURES_MAX, default_seeds, env_number};
 const SEEDS: u64 = 5_000;
 
 /// Situations that at least one seed must exercise.
-const REQUIRED_COVERAGE: [&str; 31] = [
+const REQUIRED_COVERAGE: [&str; 32] = [
     "forwarded command",
     "stalled core",
     "delete with waiters on several cores",
@@ -49,6 +49,7 @@ const REQUIRED_COVERAGE: [&str; 31] = [
     "cross-shard pop",
     "cross-shard pop miss",
     "remote cancel",
+    "returned command",
     "remote reply",
     "cancelled push",
     "cancelled pop",

@@ -660,6 +660,7 @@ fn coverage_label(frame: &Frame) -> &'static str {
         Frame::Cancel(_) => "remote cancel",
         Frame::HalfClose(_) => "remote half-close",
         Frame::Requeue(_) => "remote requeue",
+        Frame::Returned(_) => "returned command",
         Frame::Reply(completion) => match completion.reply {
             Reply::Missed => "cross-shard pop miss",
             _ => "remote reply",

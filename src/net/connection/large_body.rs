@@ -113,6 +113,7 @@ impl<S: HttpService> ConnectionTask<S> {
                 charge,
                 decoded,
             );
+            self.core.service().after_dispatch();
         }
     }
 

@@ -238,6 +238,7 @@ impl<S: HttpService> ConnectionTask<S> {
                 Dispatch::Incomplete => break BlockedOn::Input,
             }
         };
+        core.service().after_dispatch();
         let partial = !self.input.is_empty() || self.body.is_some() || self.undecoded.is_some();
         self.handle.partial.set(partial);
         if partial

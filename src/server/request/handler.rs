@@ -19,7 +19,7 @@ use super::respond::{Responder, UnsentDelivery};
 use super::session_driver::{Sessions, SharedSessionState};
 use super::streamed::{self, AnonymousReports, Streamed};
 use super::verification::VerificationQueue;
-use crate::core::{ShardCore, Submission};
+use crate::core::{Response, ShardCore, Submission};
 use crate::monitoring::{BrokerState, BrokerView, Monitor};
 use crate::notifiers::CoreNotifiers;
 use crate::routing::router::{self, Intent, Route, Routed, Router, rejected_tag};
@@ -283,6 +283,9 @@ impl RequestHandler {
                 self.relay(tenant, relayed, request_id);
                 Submission::Pending
             }
+            Ok(Intent::Ephemeral(command)) => self
+                .with_core_unflushed(|core, now| core.submit(now, request_id, tenant, command))
+                .map(Response::Ephemeral),
             Ok(intent @ (Intent::Durable(..) | Intent::Query(..)))
                 if self.leader_client(tenant).is_active() =>
             {
@@ -360,6 +363,11 @@ impl HttpService for RequestHandler {
             }
         }
         outcome
+    }
+
+    #[inline]
+    fn after_dispatch(&self) {
+        self.flush_if_due();
     }
 
     fn on_deferred_response(&self, request_id: RequestId, tag: RequestTag, response: &[u8]) {

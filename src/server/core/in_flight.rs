@@ -64,7 +64,7 @@ impl LongPoll {
 /// Reassembles the results of an ack request that was split across shards.
 #[derive(Debug)]
 pub(crate) struct SplitAcks {
-    /// An id is empty while it is on its shard.
+    /// Each id is moved into the request for its shard, and restored by [`Self::join`].
     acks: Vec<AckItem<'static>>,
     outcomes: Vec<AckOutcome>,
     /// Each shard, with the indices of its acks in the request.

@@ -64,21 +64,16 @@ impl ShardCore {
         }
     }
 
-    /// Handles a request of this core that shard `from` has answered at once, or was never sent.
+    /// Handles a request of this core that shard `from` has answered at once.
     #[inline]
     pub(super) fn on_returned(&mut self, from: u16, request: ShardRequest) {
-        let ShardRequest { request_id, command, reply, .. } = request;
-        let reply = reply.expect("a returned request has a reply");
-        match command {
-            Command::Ack(_) => {
-                self.on_acked(from, request_id, EphemeralResponse::new(command, reply))
-            }
-            _ => self.on_reply(request_id, reply),
-        }
+        let reply = request.reply.expect("a returned request has a reply");
+        self.on_response(from, request.request_id, EphemeralResponse::new(request.command, reply));
     }
 
-    /// Handles the response of shard `from` to acks. Split acks complete with their last part.
-    pub(super) fn on_acked(
+    /// Completes a request with the response of shard `from`. Split acks complete with their last part.
+    #[inline]
+    pub(super) fn on_response(
         &mut self,
         from: u16,
         request_id: RequestId,
@@ -95,7 +90,7 @@ impl ShardCore {
         self.completions.push_back(Completion { request_id, response });
     }
 
-    /// Handles the reply to any other request of this core.
+    /// Handles a reply that comes without its command.
     pub(super) fn on_reply(&mut self, request_id: RequestId, reply: Reply) {
         if matches!(reply, Reply::Missed) {
             self.missed.push_back(request_id);

@@ -29,6 +29,15 @@ impl<S: HttpService> ConnectionTask<S> {
         self.core.connection_budget.allows_large_buffers(self.handle.charge.tenant())
     }
 
+    /// Whether a connection that waits for responses will need its empty buffers again so soon that
+    /// it should keep them. They stay charged to the budget.
+    #[inline]
+    pub(super) fn should_keep_buffers(&self) -> bool {
+        let outbox = self.handle.outbox.borrow();
+        let is_between_requests = !outbox.is_sealed() && !self.handle.partial.get();
+        is_between_requests && outbox.are_all_brief() && self.allows_large_buffers()
+    }
+
     /// Whether the incomplete head in the input may become larger.
     pub(super) fn may_extend_head(&self) -> bool {
         self.input.unread().len() < UNBUDGETED_BYTES

@@ -537,6 +537,9 @@ impl<S: HttpService> ConnectionTask<S> {
     /// Waits for the response to a pending request or for more input. Only readiness is polled, so
     /// a long poll ties up no read buffer.
     ///
+    /// Even a [brief](Disposition::Brief) wait polls, because the other thread may be stalled. A FIN
+    /// cannot overtake unread input, so responses would then go to a client that has left.
+    ///
     /// EOF counts as a disconnect if a request is parked (a long poll). Otherwise it is a
     /// half-close, and the pending requests still receive their responses.
     async fn wait_for_response(&mut self, blocked_on: BlockedOn) -> Result<(), Disconnected> {
@@ -544,8 +547,10 @@ impl<S: HttpService> ConnectionTask<S> {
         if blocked_on == BlockedOn::Output && !self.half_closed && self.check_hangup()? {
             return Ok(());
         }
-        self.input.release(&self.core.pool);
-        self.handle.outbox.borrow_mut().release();
+        if blocked_on == BlockedOn::Output || !self.should_keep_buffers() {
+            self.input.release(&self.core.pool);
+            self.handle.outbox.borrow_mut().release();
+        }
         self.handle.charge.set(self.excess_bytes(self.input.capacity()));
         self.handle.waiting.set(WaitReason::Response);
         self.handle.deadline.clear();

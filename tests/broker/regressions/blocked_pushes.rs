@@ -231,7 +231,7 @@ fn full_channel_does_not_affect_unrelated_queues() {
     let remote = names.find(|name| home_of(name) == 1).expect("valid name");
     let remote_push = || push(&remote, DEFAULT_PARTITION, "1");
     for _ in 0..2 {
-        assert!(matches!(serve(remote_push()), Submission::Pending));
+        assert!(matches!(serve(remote_push()), Submission::Brief));
     }
     let full = serve(remote_push()).reply();
     assert!(matches!(full, Some(Reply::Rejected(RequestError::Overloaded { .. }))), "{full:?}");

@@ -240,7 +240,7 @@ impl World {
             Submission::Parked => {
                 self.open.insert(request_id, pending);
             }
-            Submission::Pending => {
+            Submission::Pending | Submission::Brief => {
                 pending.forwarded = true;
                 self.open.insert(request_id, pending);
             }

@@ -246,7 +246,7 @@ impl Client {
     }
 
     /// Returns the connection and the bytes that follow the last response.
-    pub(super) fn into_parts(self) -> (BlockingStream, Vec<u8>) {
+    pub fn into_parts(self) -> (BlockingStream, Vec<u8>) {
         (self.stream, self.received)
     }
 

@@ -25,6 +25,7 @@ mod pause;
 mod payloads;
 mod presence;
 mod request_reply;
+mod slow_crossings;
 mod tenancy;
 mod ttl;
 mod unsupported_input;

@@ -34,6 +34,7 @@ pub use queue::{Message, Queue, unique};
 pub use server::{Database, Server};
 pub use session::Session;
 pub use setup::{Driver, Setup, each_builder, each_setup};
+pub use threads::Hold;
 
 /// The directory of the running test's Cargo profile, such as `target/debug`.
 fn profile_dir() -> std::path::PathBuf {

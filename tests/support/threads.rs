@@ -3,11 +3,28 @@
 use std::fs;
 
 use nix::sys::ptrace;
+use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
 use super::Broker;
 
+/// A stopped thread, which continues when this is dropped.
+pub struct Hold(Pid);
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        ptrace::detach(self.0, None).unwrap();
+    }
+}
+
 impl Broker {
+    /// Returns once the shard has stopped.
+    pub fn hold_shard(&self, shard: u16) -> Hold {
+        let thread = self.stop_thread(&format!("shard-{shard}"));
+        waitpid(thread, Some(WaitPidFlag::__WALL)).unwrap();
+        Hold(thread)
+    }
+
     /// Stops the broker's thread with this name, until the test's thread detaches from it.
     pub fn stop_thread(&self, name: &str) -> Pid {
         let tasks = fs::read_dir(format!("/proc/{}/task", self.pid())).unwrap().flatten();

@@ -3,9 +3,6 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use nix::sys::ptrace;
-use nix::sys::wait::{WaitPidFlag, waitpid};
-use nix::unistd::Pid;
 use queen_ephemeral::routing;
 use queen_types::limits::{CONNECTION_BYTES, PIPELINE_REQUESTS_MAX, REQUEST_CHANNEL_SLOTS};
 use queen_types::{DEADLINE_RESOLUTION_MS, DEFAULT_PARTITION, TenantId};
@@ -16,7 +13,9 @@ use crate::support::poll::sleep;
 use crate::support::queue::{metrics_sample, payloads};
 use crate::support::setup::in_parallel;
 use crate::support::tls::Certificate;
-use crate::support::{Broker, BrokerBuilder, Client, Message, Queue, Setup, eventually, unique};
+use crate::support::{
+    Broker, BrokerBuilder, Client, Hold, Message, Queue, Setup, eventually, unique,
+};
 
 const PUSH: &str = "/api/v1/ephemeral/push";
 const ACK: &str = "/api/v1/ephemeral/ack";
@@ -42,23 +41,6 @@ enum Delay {
 }
 
 const DELAYS: [Delay; 2] = [Delay::HeldOwner, Delay::BlockedPush];
-
-/// Stops the shard [`HELD`] until dropped.
-struct Hold(Pid);
-
-impl Hold {
-    fn start(broker: &Broker) -> Hold {
-        let thread = broker.stop_thread(&format!("shard-{HELD}"));
-        waitpid(thread, Some(WaitPidFlag::__WALL)).unwrap();
-        Hold(thread)
-    }
-}
-
-impl Drop for Hold {
-    fn drop(&mut self) {
-        ptrace::detach(self.0, None).unwrap();
-    }
-}
 
 struct Rig {
     broker: Broker,
@@ -104,7 +86,7 @@ impl Rig {
     /// Holds the shard, and returns a push that waits for it.
     fn hold(&self) -> (Hold, Vec<u8>) {
         if self.delay == Delay::HeldOwner {
-            return (Hold::start(&self.broker), self.push(&self.queue_on(HELD), json!("slow")));
+            return (self.broker.hold_shard(HELD), self.push(&self.queue_on(HELD), json!("slow")));
         }
         let mut ttl = Duration::from_millis(200);
         loop {
@@ -112,7 +94,7 @@ impl Rig {
             queue.configure(json!({"maxLength": 1, "ttlMs": ttl.as_millis() as u64}));
             let started = Instant::now();
             queue.push_to(&partition_on(&queue, HELD), &[json!("expires")]);
-            let hold = Hold::start(&self.broker);
+            let hold = self.broker.hold_shard(HELD);
             // Otherwise the shard may have removed the message. Deadlines are rounded down.
             if started.elapsed() + Duration::from_millis(DEADLINE_RESOLUTION_MS + 1) < ttl {
                 sleep(ttl);

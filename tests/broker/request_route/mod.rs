@@ -3,6 +3,7 @@
 mod brokers;
 mod ending;
 mod envelopes;
+mod refusals;
 mod rejections;
 
 use serde_json::{Value, json};

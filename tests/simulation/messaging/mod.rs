@@ -10,6 +10,7 @@ mod calls;
 mod clients;
 mod cluster;
 
+mod refusals;
 mod scenarios;
 mod sessions;
 mod topics;

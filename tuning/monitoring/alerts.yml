@@ -178,8 +178,15 @@ groups:
         annotations:
           summary: "{{ $labels.queue }} has more than 100,000 pending messages."
 
+      # The gauge is 0 for a minute after each dead letter, so an alert that is firing continues for up to three.
+      # `keep_firing_for` does the same, but needs Prometheus 2.42.
       - alert: QueenGroupStuck
-        expr: queen_queue_stuck_groups > 0
+        expr: |
+          queen_queue_stuck_groups > 0
+          or (
+            max_over_time(queen_queue_stuck_groups[3m]) > 0
+            and ignoring (alertname, alertstate, severity) ALERTS{alertname="QueenGroupStuck", alertstate="firing"}
+          )
         for: 5m
         labels: {severity: critical}
         annotations:

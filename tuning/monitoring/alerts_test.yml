@@ -95,6 +95,26 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="QueenPaused",alertstate="firing",severity="warning",switch="pushes"}', value: 1}
 
+  - name: a stuck group pages until its outage ends, and a short outage never does
+    interval: 30s
+    input_series:
+      # A dead letter clears the gauge in minutes 10 and 20, and the outage ends in minute 30.
+      - {series: 'queen_queue_stuck_groups{queue="failing"}', values: 0x1 1x17 0x1 1x17 0x1 1x17 0x20}
+      - {series: 'queen_queue_stuck_groups{queue="two minutes"}', values: 0x13 1x3 0x62}
+      - {series: 'queen_queue_stuck_groups{queue="four minutes"}', values: 0x13 1x7 0x58}
+      - {series: 'queen_queue_stuck_groups{queue="repeated"}', values: 1x7 0x1 1x7 0x1 1x7 0x1 1x3 0 1x3 0 1x3 0x36}
+      # After a page has resolved, the next outage must last five minutes again.
+      - {series: 'queen_queue_stuck_groups{queue="recovered"}', values: 1x11 0x7 1x7 0x52}
+    promql_expr_test:
+      # The minutes in which each queue has paged, from 12 evaluations per minute.
+      - expr: round(sum by (queue) (count_over_time(ALERTS{alertstate="firing"}[40m])) / 12)
+        eval_time: 40m
+        exp_samples:
+          # From minute 6 to minute 33.
+          - {labels: '{queue="failing"}', value: 27}
+          # From minute 5 to minute 9.
+          - {labels: '{queue="recovered"}', value: 4}
+
   - name: a broken link names both brokers, and a peer that is soon evicted raises no alert
     interval: 5s
     input_series:

@@ -427,9 +427,9 @@ pub fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
     }))
 }
 
-const LIST_BOUNDS: &str = "Returns at most 1,000 queues. Visits at most 250,000 partitions, and \
-    samples further queues in the background. Responds with 413 if there are more than 20 million \
-    dead letters.";
+const LIST_BOUNDS: &str = "Returns at most 1,000 queues. Counts up to 50,001 partitions of each \
+    queue, then computes the statistics of at most 250,000 partitions in all, and samples further \
+    queues in the background. Responds with 413 if there are more than 20 million dead letters.";
 const QUEUE_BOUNDS: &str = "Returns at most 1,000 partitions. The totals of a large queue are \
     sampled in the background. Responds with 413 if it has more than 20 million dead letters.";
 

@@ -263,6 +263,20 @@ def readme_table(named_rows, versions):
     return markdown(["Workload", "queen", "Compared with", "Ratio (range)", "Result"], lines, 1)
 
 
+def readme_scaling(rows):
+    """Says which rows use one shard, and what several reach if that was measured."""
+    sentence = "The rows for calls and ephemeral queues use one shard."
+    hashed, pipelined = (select(rows, workload, "/s") for workload in ("shards, hashed$", "crossing, 16 pipelined$"))
+    if not (hashed and pipelined):
+        return sentence
+    shards = hashed[0]["workload"].split()[0]
+    return (
+        f"{sentence} With {shards} shards, pushes to hashed queues reach {format_ratio(quotient(hashed[0]))} of the"
+        f" rate of {shards} separate brokers, and pipelined pushes that all cross shards reach"
+        f" {format_ratio(quotient(pipelined[0]))}; see [scaling](docs/reference/benchmarks.md#scaling)."
+    )
+
+
 def text(x, y, content, anchor="start", color="text", weight="normal"):
     style = f'text-anchor="{anchor}" class="{color}" font-weight="{weight}"'
     return f'<text x="{x:.0f}" y="{y:.0f}" {style}>{escape(content)}</text>'
@@ -553,7 +567,7 @@ def generate(out):
     by_version = group(shown.values(), "version")
     run_counts = {same[0]["version"]: min(len(row["by_run"]) for row in same) for same in by_version}
     chart = "![The ratios of queen to other brokers, with their ranges](docs/charts/ratios.svg)"
-    summary = [chart, readme_table(shown, setup), conditions(run_counts, "bench/results")]
+    summary = [chart, readme_table(shown, setup), conditions(run_counts, "bench/results"), readme_scaling(rows)]
     update_page(out, "docs/reference/benchmarks.md", sections)
     update_page(out, "README.md", {"summary": summary})
 

@@ -48,8 +48,8 @@ BROKER_ENV = {
     "QUEEN_LOG_GROUPS": "3",
     "QUEEN_TENANCY_HEADER": "on",
     "QUEEN_EPHEMERAL_REQUIRE_GRANT": "off",
-    # Fills in the first minutes, so that later growth is a leak.
-    "QUEEN_DURABLE_CACHE_BYTES": str(24 << 20),
+    # The bounded stores must fill in the first third of the run, so that later growth is a leak.
+    "QUEEN_DURABLE_CACHE_BYTES": str(3 << 20),
     # Abandoned cursors and queues reach their limits several times in a run.
     "QUEEN_EPHEMERAL_IMPLICIT_IDLE_S": "20",
     "QUEEN_EPHEMERAL_MAX_BYTES": str(32 << 20),
@@ -65,7 +65,7 @@ OTHER_LANES = {
     "javascript_queues": STEP_LANES,
 }
 
-Sample = collections.namedtuple("Sample", "at_s rss_mib descriptors")
+Sample = collections.namedtuple("Sample", "at_s rss_mib descriptors ephemeral_mib")
 
 
 class Soak:
@@ -286,8 +286,14 @@ class Soak:
                 pages = int(Path(f"/proc/{process.pid}/statm").read_text().split()[1])
                 descriptors = len(os.listdir(f"/proc/{process.pid}/fd"))
                 rss_mib = pages * os.sysconf("SC_PAGE_SIZE") / 2**20
-                self.samples[index].append(Sample(self.elapsed_s(), rss_mib, descriptors))
+                ephemeral_mib = self.ephemeral_mib() if index == 0 else 0
+                self.samples[index].append(Sample(self.elapsed_s(), rss_mib, descriptors, ephemeral_mib))
             yield SAMPLE_INTERVAL_S
+
+    def ephemeral_mib(self):
+        """The payloads and the overhead of the ephemeral queues of broker 0."""
+        metrics = self.request(0, "/metrics/prometheus").decode()
+        return sum(map(int, re.findall(r"^queen_ephemeral_(?:overhead_)?bytes (\d+)", metrics, re.M))) / 2**20
 
     def show_progress(self):
         while True:
@@ -362,18 +368,25 @@ class Soak:
 
     def median(self, samples, part, parts):
         chosen = [sample for sample in samples if parts * sample.at_s // self.duration_s == part]
-        return Sample(*map(statistics.median, zip(*chosen or [(0, 0, 0)])))
+        return Sample(*map(statistics.median, zip(*chosen or [(0, 0, 0, 0)])))
 
     def check_levels(self):
         print("\nMedian RSS in MiB/descriptors, in each sixth of the run")
         for index, samples in self.samples.items():
             sixths = [self.median(samples, n, 6) for n in range(6)]
             print(f"  broker {index}:", "  ".join(f"{it.rss_mib:.0f}/{it.descriptors:.0f}" for it in sixths))
+        stored = (self.median(self.samples[0], n, 6).ephemeral_mib for n in range(6))
+        print("  MiB in the ephemeral queues of broker 0:", "  ".join(f"{mib:.0f}" for mib in stored))
         middle, last = (self.median(self.samples[0], n, 3) for n in [1, 2])
         has_grown = last.rss_mib > RSS_RATIO_MAX * middle.rss_mib
         has_grown |= last.descriptors > middle.descriptors + NEW_DESCRIPTORS_MAX
-        if has_grown and self.options.minutes >= LEVEL_MINUTES_MIN:
+        change = f"{middle.rss_mib:.1f} MiB in the middle third, and {last.rss_mib:.1f} MiB in the last"
+        if self.options.minutes < LEVEL_MINUTES_MIN:
+            print(f"The run is too short to tell whether broker 0 is level: {change}")
+        elif has_grown:
             self.violation(f"broker 0 has grown from {middle} to {last}")
+        else:
+            print(f"Broker 0 is level: {change}")
 
     def check_logs(self):
         for log in sorted(self.dir.glob("*.log")):

@@ -412,8 +412,9 @@ impl ErrorKind {
                     (limit != UserLimit::MessageBytes).then_some(1)
                 }
                 RequestError::UserShareExceeded { .. } => Some(1),
-                // The protocol does not require the header, and such a push can never fit. But without
-                // it, the published SDKs retry an ephemeral push for two minutes instead of ten seconds.
+                // Retrying cannot help, and the protocol does not require the header. Ephemeral pushes
+                // keep it, because without it the published SDKs retry for about two minutes instead
+                // of ten seconds.
                 RequestError::PushTooLarge { option, .. } => (option != "maxSize").then_some(1),
                 RequestError::QueueFull { .. }
                 | RequestError::DurableUnavailable { .. }

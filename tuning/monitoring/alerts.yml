@@ -178,7 +178,7 @@ groups:
         annotations:
           summary: "{{ $labels.queue }} has more than 100,000 pending messages."
 
-      # The gauge is 0 for a minute after each dead letter, so an alert that is firing continues for up to three.
+      # The gauge is 0 for a minute after each dead letter, so an alert that is firing continues for up to three minutes.
       # `keep_firing_for` does the same, but needs Prometheus 2.42.
       - alert: QueenGroupStuck
         expr: |

@@ -45,6 +45,9 @@ pub(super) struct Outbox<D> {
     piece_bytes: usize,
     /// The messages after the pieces. The last one may be open.
     buffer: BytesMut,
+    /// Whether `buffer` goes to the pool afterwards. One that stands in for a pooled buffer does not,
+    /// or the pool would gain a buffer whenever a write waits.
+    is_pooled: bool,
     open: Option<OpenMessage>,
     buffer_deliveries: Vec<D>,
     /// Reserved once the buffer is too large to be exempt.
@@ -90,6 +93,7 @@ impl<D> Outbox<D> {
             pieces: VecDeque::new(),
             piece_bytes: 0,
             buffer: BytesMut::new(),
+            is_pooled: false,
             open: None,
             buffer_deliveries: Vec::new(),
             buffer_charge: BufferCharge::NONE,
@@ -196,7 +200,8 @@ impl<D> Outbox<D> {
         self.complete_message();
         if self.buffer.capacity() == 0 {
             // A large buffer could stay here for long, without being charged.
-            let pooled = POOL.with_borrow_mut(|pool| pool.pop_if(|_| !self.is_blocked()));
+            self.is_pooled = !self.is_blocked();
+            let pooled = POOL.with_borrow_mut(|pool| pool.pop_if(|_| self.is_pooled));
             self.buffer = pooled.unwrap_or_else(|| BytesMut::with_capacity(BUFFER_BYTES_MIN));
         }
         self.open = Some(OpenMessage { kind, start: self.buffer.len(), frames: 1 });
@@ -306,8 +311,7 @@ impl<D> Outbox<D> {
         if self.pieces.is_empty() {
             self.complete_piece();
         } else if self.buffer.capacity() > 2 * self.buffer.len().max(BUFFER_BYTES_MIN) {
-            let copy = BytesMut::from(&self.buffer[..]);
-            return_to_pool(std::mem::replace(&mut self.buffer, copy));
+            self.replace_buffer(BytesMut::from(&self.buffer[..]));
         }
         let piece = self.pieces.pop_front()?;
         self.piece_bytes -= piece.bytes.len();
@@ -370,7 +374,15 @@ impl<D> Outbox<D> {
     #[inline]
     fn release_buffer(&mut self) {
         self.buffer_charge = BufferCharge::NONE;
-        return_to_pool(std::mem::take(&mut self.buffer));
+        self.replace_buffer(BytesMut::new());
+    }
+
+    #[inline]
+    fn replace_buffer(&mut self, unpooled: BytesMut) {
+        let previous = std::mem::replace(&mut self.buffer, unpooled);
+        if std::mem::take(&mut self.is_pooled) {
+            return_to_pool(previous);
+        }
     }
 
     fn push_piece(&mut self, bytes: Bytes, is_start: bool, deliveries: Vec<D>) {
@@ -570,5 +582,24 @@ mod tests {
             assert!(outbox.unsent_bytes() < budget.used_bytes() + 2 * UNBUDGETED_BYTES);
         }
         assert!(outbox.pieces.len() < 100, "{} pieces", outbox.pieces.len());
+    }
+
+    #[test]
+    fn waiting_writes_do_not_add_buffers_to_the_pool() {
+        let mut outbox = Outbox::new(BufferBudget::default());
+        for _ in 0..10 {
+            // The second frame is in a pooled buffer when the first one has to wait.
+            push(&mut outbox, 1, 10_000);
+            outbox.complete_piece();
+            push(&mut outbox, 1, 10);
+            for _ in 0..3 {
+                let mut piece = outbox.take().unwrap();
+                push(&mut outbox, 1, 2_000);
+                piece.advance(piece.bytes.len());
+                outbox.put_back(piece);
+            }
+            write_all(&mut outbox, usize::MAX);
+        }
+        assert_eq!(POOL.with_borrow(Vec::len), 1);
     }
 }

@@ -37,7 +37,7 @@ DRAIN_TIMEOUT_S = 60
 # In a shorter run, the middle third starts while the caches fill and the inboxes accumulate.
 LEVEL_MINUTES_MIN = 30
 # The growth that is allowed from the middle third of the run to the last.
-RSS_RATIO_MAX = 1.08
+RSS_RATIO_MAX = 1.04
 NEW_DESCRIPTORS_MAX = 10
 BROKER_ENV = {
     "QUEEN_DURABLE": "on",

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{Configuration, QueueRegistry, SharedQueue, lock};
-use crate::types::{QueueOptions, Tier};
+use crate::types::{EffectiveOptions, QueueOptions, Tier};
 use queen_types::{Policies, QueueClass, TenantId, lower_limit};
 
 const REMATCH_PAGE_QUEUES: usize = 256;
@@ -24,6 +24,12 @@ pub struct OptionRules {
 impl QueueRegistry {
     pub fn policies(&self) -> Arc<Policies> {
         Arc::clone(&self.rules.load().policies)
+    }
+
+    /// The options of the tenant's implicit queues, before policies apply.
+    pub(crate) fn tenant_defaults(&self, tenant: TenantId) -> EffectiveOptions {
+        let defaults = self.rules.load().defaults.get(&tenant).copied();
+        self.config.effective(&defaults.unwrap_or_default())
     }
 
     /// Replaces the rules for new queues. Returns the tenants whose existing queues need

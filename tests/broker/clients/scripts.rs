@@ -52,6 +52,12 @@ fn python_queue_lifecycle() {
 }
 
 #[test]
+#[ignore = "needs python"]
+fn python_buffer_keeps_flushing_after_a_burst() {
+    run(python(), "QUEEN_TEST_PYTHON", "buffered_burst.py");
+}
+
+#[test]
 #[ignore = "needs node"]
 fn node_queue_lifecycle() {
     run(node(), "QUEEN_TEST_NODE", "lifecycle.mjs");

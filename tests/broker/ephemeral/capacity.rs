@@ -224,17 +224,26 @@ fn drop_oldest_by_bytes_evicts_as_few_as_needed() {
 }
 
 #[test]
-fn oversized_push_evicts_nothing() {
+fn push_that_can_never_fit_evicts_nothing() {
     each_setup(|broker| {
-        for policy in ["dropOldest", "reject"] {
+        for (policy, payloads, limit) in [
+            ("dropOldest", vec![sized(101)], 100),
+            ("dropOldest", vec![sized(2), sized(101), sized(2)], 100),
+            ("reject", vec![sized(101)], 100),
+            ("reject", vec![sized(60), sized(60)], 100),
+            ("reject", numbers(0..6), 5),
+        ] {
             let queue = broker.queue("never-fits");
             queue.configure(json!({"maxBytes": 100, "maxLength": 5, "policy": policy}));
             queue.push(&[sized(30), sized(30)]);
-            let too_large = queue.try_push(None, &[sized(101)]);
-            too_large.assert_error(429, "queue_full");
-            assert!(too_large.text().contains("100"), "{}", too_large.text());
-            let too_many = queue.try_push(None, &numbers(0..6));
-            too_many.assert_error(429, "queue_full");
+            let response = queue.try_push(None, &payloads);
+            response.assert_error(429, "queue_full");
+            assert_eq!(response.json()["permanent"], true);
+            assert!(
+                response.text().contains(&format!("limited to {limit},")),
+                "{}",
+                response.text()
+            );
             assert_eq!(queue.held(), (2, 60));
             assert_eq!(queue.drops("bounds"), 0);
         }

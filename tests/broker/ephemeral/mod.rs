@@ -20,6 +20,7 @@ mod long_poll;
 mod memory;
 mod names;
 mod options;
+mod oversized_batches;
 mod partitions;
 mod pause;
 mod payloads;

@@ -345,6 +345,26 @@ fn clients_that_give_up_free_their_buffers_or_connections() {
 }
 
 #[test]
+fn oversized_batch_is_answered_while_the_oldest_message_is_on_a_held_shard() {
+    each_rig(&[Delay::HeldOwner], &[], |rig| {
+        let (queue, bystander) = (rig.queue_on(FREE), rig.queue_on(FREE));
+        queue.configure(json!({"maxLength": 2, "policy": "dropOldest"}));
+        queue.push_to(&partition_on(&queue, HELD), &[json!("oldest")]);
+        let messages = Vec::from_iter((0..100).map(|number| json!({"payload": number})));
+        let batch = |queue: &Queue| json!({"queue": queue.name, "messages": messages});
+        let mut client = rig.client();
+
+        let hold = rig.broker.hold_shard(HELD);
+        assert_eq!(client.post(PUSH, &batch(&queue)).expect(201)["pushed"], 100);
+        client.post(PUSH, &batch(&queue)).assert_error(429, "overloaded");
+        client.post(PUSH, &batch(&bystander)).expect(201);
+        drop(hold);
+        eventually("the eviction ends", || queue.drops("bounds") == 99);
+        assert_eq!(queue.pop_payloads("batch=9"), [98, 99]);
+    });
+}
+
+#[test]
 #[ignore = "slow"]
 fn thousands_of_waiting_connections_stay_within_the_memory_bound() {
     const CLIENTS: usize = 2_000;

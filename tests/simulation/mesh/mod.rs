@@ -14,6 +14,7 @@ mod generations;
 mod history;
 mod hops;
 mod large_queues;
+mod oversized_batches;
 mod presence;
 mod promises;
 mod quiescence;
@@ -33,7 +34,7 @@ use crate::{FAILURES_MAX, default_seeds, env_number};
 const SEEDS: u64 = 5_000;
 
 /// Situations that at least one seed must exercise.
-const REQUIRED_COVERAGE: [&str; 32] = [
+const REQUIRED_COVERAGE: [&str; 33] = [
     "forwarded command",
     "stalled core",
     "delete with waiters on several cores",
@@ -62,6 +63,7 @@ const REQUIRED_COVERAGE: [&str; 32] = [
     "cancel after the reply",
     "cancelled pop took messages",
     "remote eviction",
+    "batch over maxLength admitted",
     "channel overflow",
     "eviction request",
     "expiry reply",

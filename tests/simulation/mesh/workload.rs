@@ -463,7 +463,7 @@ impl Workload {
 
     fn push(&mut self, core: usize, (tenant, queue): Name) -> (Kind, Command<'static>) {
         let partition = self.partition();
-        let count: usize = *self.random.skewed(&[1, 2, 3, 5]);
+        let count: usize = *self.random.skewed(&[1, 2, 3, 5, 8]);
         let widths: Vec<usize> = (0..count).map(|_| self.random.between(6, 30) as usize).collect();
         let location = PartitionKey { tenant, queue, partition };
         let step = self.world.step() + 1;

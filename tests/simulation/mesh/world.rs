@@ -315,6 +315,9 @@ impl World {
                 let expected = self.history.pushes[*push].count;
                 ensure!(count as usize == expected, "{pending:?}: {count} are stored");
                 self.history.pushed(*push, step, true);
+                if u64::from(count) > self.queue_history(pending.tenant, pending.queue).length_max {
+                    self.cover("batch over maxLength admitted");
+                }
             }
             (Kind::Pop(pop), Reply::Popped(popped)) => {
                 let pop = pop.clone();

@@ -69,6 +69,8 @@ pub(crate) struct Simulation {
     clients: u32,
     /// Whether deadlines are overdue and will be processed by the next command.
     late: bool,
+    /// Until this time after an oversized batch, a push waits for a full budget instead of failing.
+    awaits_budget_until: MonoTime,
 }
 
 impl Simulation {
@@ -112,6 +114,7 @@ impl Simulation {
             replies: VecDeque::new(),
             clients: 0,
             late: false,
+            awaits_budget_until: MonoTime::ZERO,
         }
     }
 
@@ -227,8 +230,13 @@ impl Simulation {
         self.log(|| format!("{tenant} {request_id:?} late {late}: {command:?}"));
         self.last_client = Some(request_id);
         let reply = submit(&mut self.core, self.now, request_id, tenant, command).ready();
-        self.log(|| format!("    {reply:?}"));
         self.collect_replies();
+        // An oversized push is answered by its eviction, within the same event.
+        let reply = reply.or_else(|| {
+            let at = self.replies.iter().position(|it| matches!(it.reply, Reply::Pushed(_)))?;
+            self.replies.remove(at).map(|deferred| deferred.reply)
+        });
+        self.log(|| format!("    {reply:?}"));
         self.model.advance(self.now);
         self.model.update_windows();
         if late {
@@ -310,6 +318,13 @@ impl Simulation {
         (queue, partition): (&str, &str),
         payloads: &[bytes::Bytes],
     ) -> CheckResult {
+        let bytes: u64 = payloads.iter().map(|payload| payload.len() as u64).sum();
+        // The model has no blocked pushes. `mesh` covers them.
+        if self.now < self.awaits_budget_until
+            && self.model.broker_bytes() + bytes > self.config.broker_bytes
+        {
+            self.sleep(self.awaits_budget_until.as_us() - self.now.as_us(), false)?;
+        }
         let command = Command::Push(Push {
             queue: QueueName::new(queue).expect("a name"),
             partition: PartitionName::new(partition).expect("a name"),
@@ -317,7 +332,6 @@ impl Simulation {
             ttls_ms: Vec::new(),
         });
         let (_, reply) = self.command(tenant, command)?;
-        let bytes = payloads.iter().map(|payload| payload.len() as u64).sum();
         let count = payloads.len() as u64;
         if count == 0 {
             ensure!(
@@ -326,11 +340,17 @@ impl Simulation {
             );
             return self.finish();
         }
-        match (self.model.validate_push(tenant, queue, count, bytes), reply) {
+        match (self.model.validate_push(tenant, queue, payloads), reply) {
             (Ok(()), Some(Reply::Pushed(Pushed { count: reported, .. })))
                 if u64::from(reported) == count =>
             {
-                self.model.push(tenant, queue, partition, payloads);
+                let is_oversized = self.model.push(tenant, queue, partition, payloads);
+                if is_oversized {
+                    self.model.update_windows();
+                    self.accept_some(true)?;
+                    self.model.evict_excess(tenant, queue);
+                    self.awaits_budget_until = self.now.after_ms(20);
+                }
             }
             (Err(rejected), Some(Reply::Rejected(err))) if rejected.matches(&err) => {
                 if let Some(queue) = self.model.find(tenant, queue) {

@@ -156,6 +156,8 @@ pub(crate) struct Coverage {
     pub(crate) dropped_requeued: u64,
     pub(crate) lease_requeued: u64,
     pub(crate) oldest_evicted: u64,
+    pub(crate) batch_over_length: u64,
+    pub(crate) batch_over_bytes: u64,
     pub(crate) expired_under_lease: u64,
     pub(crate) window_closed_short: u64,
     pub(crate) window_filled: u64,
@@ -165,13 +167,15 @@ pub(crate) struct Coverage {
 }
 
 impl Coverage {
-    pub(crate) fn by_name(&self) -> [(&'static str, u64); 11] {
+    pub(crate) fn by_name(&self) -> [(&'static str, u64); 13] {
         [
             ("lingering message read by a late group", self.lingering_read_late),
             ("autoAck message requeued", self.auto_ack_requeued),
             ("dropped message requeued", self.dropped_requeued),
             ("lease requeued", self.lease_requeued),
             ("oldest message evicted", self.oldest_evicted),
+            ("batch over maxLength admitted", self.batch_over_length),
+            ("batch over maxBytes admitted", self.batch_over_bytes),
             ("message expired under a lease", self.expired_under_lease),
             ("window closed short", self.window_closed_short),
             ("window filled", self.window_filled),
@@ -471,18 +475,22 @@ impl Model {
         &self,
         tenant: TenantId,
         name: &str,
-        count: u64,
-        bytes: u64,
+        payloads: &[Bytes],
     ) -> Result<(), Rejection> {
+        let sizes = || payloads.iter().map(|payload| payload.len() as u64);
+        let (count, bytes) = (payloads.len() as u64, sizes().sum::<u64>());
         let found = self.find(tenant, name);
         let options = match found {
             Some(queue) => self.queues[queue].options,
             None => self.effective(&QueueOptions::default()),
         };
-        if bytes > options.max_bytes {
+        let may_exceed_queue = options.policy == Policy::DropOldest
+            && sizes().all(|size| size <= options.max_bytes)
+            && bytes <= self.config.broker_bytes;
+        if bytes > options.max_bytes && !may_exceed_queue {
             return Err(Rejection::NeverFits("maxBytes"));
         }
-        if count > options.max_length {
+        if count > options.max_length && !may_exceed_queue {
             return Err(Rejection::NeverFits("maxLength"));
         }
         let (live, live_bytes) =
@@ -501,23 +509,25 @@ impl Model {
         Ok(())
     }
 
-    /// Stores a push accepted by [`Model::validate_push`], evicting as needed.
+    /// Stores a push accepted by [`Model::validate_push`], evicting earlier messages as needed.
+    /// Returns whether the batch alone exceeds the queue, and so needs [`Model::evict_excess`].
     pub(crate) fn push(
         &mut self,
         tenant: TenantId,
         name: &str,
         partition: &str,
         payloads: &[Bytes],
-    ) {
+    ) -> bool {
         let queue = self.find_or_create(tenant, name);
         let bytes: u64 = payloads.iter().map(|payload| payload.len() as u64).sum();
         let fits = |queue: &Queue| {
             queue.live() + payloads.len() as u64 <= queue.options.max_length
                 && queue.bytes() + bytes <= queue.options.max_bytes
         };
-        while !fits(&self.queues[queue]) {
+        while !fits(&self.queues[queue]) && self.queues[queue].live() > 0 {
             self.evict_oldest(queue);
         }
+        let is_oversized = !fits(&self.queues[queue]);
         let at = self.find_or_create_ring(queue, partition);
         let now = self.now;
         let queue = &mut self.queues[queue];
@@ -546,6 +556,18 @@ impl Model {
             self.highest = self.highest.max(base + ring.count);
         }
         self.totals.pushed += payloads.len() as u64;
+        is_oversized
+    }
+
+    /// Evicts the oldest messages of an oversized batch, after the waiting pops have taken theirs.
+    pub(crate) fn evict_excess(&mut self, tenant: TenantId, name: &str) {
+        let queue = self.find(tenant, name).expect("the queue of the push");
+        let EffectiveOptions { max_length, max_bytes, .. } = self.queues[queue].options;
+        self.coverage.batch_over_length += u64::from(self.queues[queue].live() > max_length);
+        self.coverage.batch_over_bytes += u64::from(self.queues[queue].bytes() > max_bytes);
+        while self.queues[queue].live() > max_length || self.queues[queue].bytes() > max_bytes {
+            self.evict_oldest(queue);
+        }
     }
 
     fn evict_oldest(&mut self, queue: usize) {
@@ -560,7 +582,7 @@ impl Model {
                 oldest.map(|oldest| (oldest, skipped))
             })
             .min_by_key(|(oldest, _)| (oldest.pushed, oldest.index));
-        let (oldest, skipped) = oldest.expect("a push that fits an empty queue");
+        let (oldest, skipped) = oldest.expect("the queue is not empty");
         oldest.phase = Phase::Freed;
         oldest.dropped = true;
         for (state, skipped) in oldest.states.iter_mut().zip(skipped) {

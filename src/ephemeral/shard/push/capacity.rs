@@ -15,8 +15,8 @@ use crate::shard::partition::Progress;
 use crate::types::{
     Amount, EffectiveOptions, ExpireRequest, Phase, Policy, Push, ShardMessage, Shortage,
 };
-use queen_types::RequestError;
 use queen_types::limits::EXPIRE_STEP_MAX;
+use queen_types::{RequestError, TenantId};
 
 /// The capacity that a push needs.
 #[derive(Clone, Copy, Debug)]
@@ -81,20 +81,43 @@ impl Shard {
         text: "the queue was deleted repeatedly during the request; retry shortly",
     };
 
-    /// Rejects a push that would not fit even if the queue were empty.
+    /// Rejects a push that could not be admitted even if the queue were empty.
     #[inline]
-    pub(crate) fn check_fits_empty(
-        &self,
+    pub(crate) fn check_push_size(
+        &mut self,
+        tenant: TenantId,
         queue: Option<QueueId>,
-        name: &str,
-        count: u64,
-        bytes: u64,
+        push: &Push<'_>,
+        needed: &CapacityRequest,
     ) -> Result<(), RequestError> {
         let options = match queue {
             Some(queue) => self.options(queue),
             None => self.registry.implicit_options(),
         };
-        options.check_fits_empty(name, count, bytes)
+        match options.check_fits_empty(push.queue.as_str(), needed.messages, needed.bytes) {
+            Err(_) if self.admits_oversized(tenant, queue, push, needed.bytes) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Whether a batch that is larger than its queue may overdraw it. The batch is stored whole
+    /// before its oldest messages are evicted, so all of its `bytes` must fit the budgets.
+    #[cold]
+    fn admits_oversized(
+        &mut self,
+        tenant: TenantId,
+        queue: Option<QueueId>,
+        push: &Push<'_>,
+        bytes: u64,
+    ) -> bool {
+        let options = match queue {
+            Some(queue) => *self.options(queue),
+            None => self.registry.tenant_defaults(tenant),
+        };
+        let tenant = self.tenants.get(&self.registry, tenant);
+        options.policy == Policy::DropOldest
+            && push.payloads.iter().all(|payload| payload.len() as u64 <= options.max_bytes)
+            && tenant.is_ok_and(|tenant| self.registry.can_ever_fit(&tenant, bytes))
     }
 
     pub(crate) fn options(&self, queue: QueueId) -> &EffectiveOptions {

@@ -2,7 +2,8 @@
 //!
 //! Each shard publishes the push time of its oldest message. A push evicts for itself while the oldest
 //! of all is local. Otherwise it is stored beyond the queue's limits, and only its reply waits, in the
-//! queue's [`Overdraft`]. It is never retried.
+//! queue's [`Overdraft`]. It is never retried. A batch that is larger than the queue always takes this
+//! path, and its own oldest messages are evicted last.
 //!
 //! One eviction serves all waiting pushes. Its *turn* passes to the shard with the oldest message,
 //! which evicts until another shard has an older one, and sends the replies that are due. That costs

@@ -160,7 +160,7 @@ impl Shard {
         if let Some(queue) = known {
             self.queues[queue].shared.touch(event.now);
         }
-        self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
+        self.check_push_size(tenant, known, push, needed)?;
         self.registry.overhead().check_push()?;
         if self.overhead.has_tenancy
             && let Some(queue) = known
@@ -182,14 +182,16 @@ impl Shard {
             // The queue has moved since the push was routed. A move frees every ring.
             None if self.registry.has_moved(tenant, name) => Err(RequestError::OwnerMoved),
             // The tenant's defaults may have given a new queue lower limits.
-            None => self
-                .check_fits_empty(Some(queue), name, needed.messages, needed.bytes)
-                .and_then(|()| match self.check_partition_fits(queue) {
-                    Err(_) if self.make_room_for_cursor(event, queue) => {
-                        self.check_partition_fits(queue)
+            None => {
+                self.check_push_size(tenant, Some(queue), push, needed).and_then(|()| {
+                    match self.check_partition_fits(queue) {
+                        Err(_) if self.make_room_for_cursor(event, queue) => {
+                            self.check_partition_fits(queue)
+                        }
+                        result => result,
                     }
-                    result => result,
-                }),
+                })
+            }
         };
         let reserved = fits.and_then(|()| self.reserve(event, queue, needed));
         let is_overdrawn = match reserved {

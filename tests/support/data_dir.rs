@@ -193,14 +193,16 @@ impl DataDir {
         }
     }
 
-    /// Removes the System V segment leaked by a killed server. Its ID is on line 7 of
-    /// `postmaster.pid`.
+    /// Removes the System V segment leaked by a killed server. Its key and ID are on line 7 of
+    /// `postmaster.pid`. Both must match, because the server may have run in another IPC namespace.
     fn remove_shared_memory(&self) {
         let file = self.cluster().join("postmaster.pid");
         let text = fs::read_to_string(file).unwrap_or_default();
-        let key_and_id = text.lines().nth(6).unwrap_or_default();
-        if let Some(id) = key_and_id.split_whitespace().nth(1) {
-            // Already removed after a clean exit.
+        let fields = Vec::from_iter(text.lines().nth(6).unwrap_or_default().split_whitespace());
+        let segments = fs::read_to_string("/proc/sysvipc/shm").unwrap_or_default();
+        if let [key, id] = fields[..]
+            && segments.lines().any(|line| line.split_whitespace().take(2).eq([key, id]))
+        {
             let _ = Command::new("ipcrm").args(["-m", id]).output();
         }
     }
@@ -282,12 +284,10 @@ fn template() -> PathBuf {
     let mut cluster = data_dir.open();
     assert_eq!(start(&mut cluster), Started::Created);
     assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
-    // Killing a process does not lose the page cache, so fsync is unnecessary. File-backed shared
-    // memory is removed with the cluster directory.
+    // Killing a process does not lose the page cache, so fsync is unnecessary.
     let conf = data_dir.cluster().join("postgresql.conf");
     let text = fs::read_to_string(&conf).expect("access postgresql.conf");
-    fs::write(&conf, format!("{text}\nfsync = off\ndynamic_shared_memory_type = mmap\n"))
-        .expect("access postgresql.conf");
+    fs::write(&conf, format!("{text}\nfsync = off\n")).expect("access postgresql.conf");
     let mut staging = cached.clone().into_os_string();
     staging.push(format!("-{}", uuid::Uuid::new_v4()));
     copy(&data_dir.cluster(), Path::new(&staging));

@@ -71,6 +71,8 @@ impl Postmaster {
             "logging_collector=off".to_owned(),
             "lc_messages=C".to_owned(),
             "cluster_name=queen".to_owned(),
+            // The default uses /dev/shm, where systemd removes a user's files at their last logout.
+            "dynamic_shared_memory_type=mmap".to_owned(),
         ];
         for setting in settings {
             command.arg("-c").arg(setting);

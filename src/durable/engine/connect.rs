@@ -187,7 +187,7 @@ impl Engine {
         Ok(target)
     }
 
-    /// Starts the embedded server unless it is already running.
+    /// Starts the embedded server unless it is running, and restarts one whose socket was deleted.
     fn start_embedded(&mut self, config: EmbeddedConfig) -> Result<ConnectOptions, EmbeddedError> {
         if self.embedded.is_none() {
             let server = self.embedded.insert(EmbeddedPostgres::open(config)?);
@@ -195,7 +195,7 @@ impl Engine {
             self.responder.spooler.recover();
         }
         let server = self.embedded.as_mut().expect("opened above");
-        if !server.is_running() || server.address().is_none() {
+        if !server.is_reachable() {
             let started = server.start(&mut |progress| {
                 match progress {
                     Progress::Phase(phase) => tracing::info!("{phase}"),

@@ -277,6 +277,14 @@ impl EmbeddedPostgres {
         self.postmaster.as_mut().is_some_and(|postmaster| postmaster.is_alive(&cluster))
     }
 
+    /// Whether the server is running and still has its socket. If not, call [`Self::start`].
+    pub fn is_reachable(&mut self) -> bool {
+        let cluster = self.dir.cluster();
+        self.is_running()
+            && self.address().is_some()
+            && self.postmaster.as_ref().is_some_and(|it| !it.has_lost_socket(&cluster))
+    }
+
     pub fn pid(&self) -> Option<u32> {
         let postmaster = self.postmaster.as_ref()?;
         Some(postmaster.process.number())

@@ -1,8 +1,10 @@
 //! End-to-end tests of a broker that manages its own embedded PostgreSQL server.
 
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
+use queen_postgres::address_in;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -12,7 +14,7 @@ use crate::catalog::fixtures::{
     wait_until_stored,
 };
 use crate::support::broker::free_port;
-use crate::support::data_dir::{DataDir, is_alive, signal, wait_for_process_exit};
+use crate::support::data_dir::{DataDir, connect, is_alive, signal, wait_for_process_exit};
 use crate::support::poll::eventually_within;
 use crate::support::{Broker, BrokerBuilder, Database, eventually};
 
@@ -142,6 +144,74 @@ fn killed_server_is_restarted() {
         eventually("another server runs", || data_dir.postmaster().is_some_and(|now| now != pid));
         wait_until_connected(&broker);
     });
+    assert_stops(&broker, &data_dir);
+}
+
+/// Runs `remove`, and then ends the broker's database connections. Asserts that it reconnects, and
+/// keeps the pushes from before, between and after.
+fn assert_reconnects_after(broker: &Broker, data_dir: &DataDir, remove: impl FnOnce()) {
+    let push = |id: u32| {
+        let items = json!({"items": [{"queue": "orders", "payload": id}]});
+        broker.plain_client().post("/api/v1/push", &items).expect(201);
+    };
+    wait_until_connected(broker);
+    let mut session = connect(&address_in(data_dir.data()).expect("server address"));
+    push(1);
+    remove();
+    push(2);
+    let backends = "SELECT pid FROM pg_stat_activity
+                    WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
+    for row in session.query(backends, &[]).expect("list the backends") {
+        let pid = row.get::<_, i32>(0).cast_unsigned();
+        signal(pid, Signal::TERM);
+        wait_for_process_exit(pid);
+    }
+    push(3);
+    eventually_within(WAIT_TIMEOUT, "the spool is replayed, and listings work", || {
+        let health = health(broker);
+        health["status"] == "healthy"
+            && health.get("buffered").is_none()
+            && broker.plain_client().get("/api/v1/resources/queues").status == 200
+    });
+    let popped = broker.plain_client().get("/api/v1/pop/queue/orders?batch=10").expect(200);
+    let messages = popped["messages"].as_array().expect("messages");
+    assert_eq!(Vec::from_iter(messages.iter().map(|message| &message["data"])), [1, 2, 3]);
+    // `queen backup` finds the server in this way.
+    connect(&address_in(data_dir.data()).expect("server address"));
+}
+
+#[test]
+fn reconnection_restarts_a_server_whose_socket_was_removed() {
+    let data_dir = data_dir();
+    let broker = embedded_broker(&data_dir).start();
+    assert_reconnects_after(&broker, &data_dir, || {
+        let address = address_in(data_dir.data()).expect("server address");
+        fs::remove_dir_all(address.socket_dir).expect("remove socket directory");
+    });
+    assert_stops(&broker, &data_dir);
+}
+
+/// By default, systemd removes them at the user's last logout.
+#[test]
+#[ignore = "needs mount"]
+fn server_survives_the_removal_of_its_ipc_objects() {
+    let data_dir = with_fsync_cluster(DataDir::empty());
+    let script = r#"mount -t tmpfs queen-test /dev/shm && exec "$0""#;
+    let wrapper = ["unshare", "--ipc", "--mount", "sh", "-c", script];
+    let broker = embedded_broker(&data_dir).wrapped_in(&wrapper).start();
+    let pid = postmaster(&data_dir);
+    // The host's objects must stay.
+    for namespace in ["ipc", "mnt"] {
+        let of = |pid| fs::read_link(format!("/proc/{pid}/ns/{namespace}")).expect("namespace");
+        assert_ne!(of(pid), of(std::process::id()));
+    }
+    assert_reconnects_after(&broker, &data_dir, || {
+        let mut remove = Command::new("nsenter");
+        remove.args(["--ipc", "--mount", "--target", &pid.to_string()]);
+        remove.args(["sh", "-c", "ipcrm --all && rm -f /dev/shm/PostgreSQL.*"]);
+        assert!(remove.status().expect("run nsenter").success());
+    });
+    assert_eq!(postmaster(&data_dir), pid);
     assert_stops(&broker, &data_dir);
 }
 

@@ -6,8 +6,10 @@ on:
   pull_request:
   workflow_call:
     inputs:
-      is-release:
-        type: boolean
+      script:
+        description: The script that runs the checks
+        type: string
+        required: true
 
 permissions:
   contents: read
@@ -15,7 +17,8 @@ permissions:
 jobs:
   checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    # At least twice the time of either script on two cores; see docs/internals/contributing.md.
+    timeout-minutes: 180
     container:
       # A fixed Rust version, because each release adds clippy warnings.
       image: rust:1.95-bookworm
@@ -25,13 +28,15 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      # Steps run as root, the workspace belongs to the runner's user, and the checkout action trusts it
+      # only during its own step.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       # The scripts install k6, cargo-deny and actionlint from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: bash .ci/run
-      - run: bash tests/release.sh
-        if: inputs.is-release
+      - run: bash "$SCRIPT"
         env:
+          SCRIPT: ${{ inputs.script || '.ci/run' }}
           CARGO_INCREMENTAL: 0

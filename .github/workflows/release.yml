@@ -1,9 +1,11 @@
 # Publishes a GitHub release and a container image for a tag such as v0.4.0.
+# A run that is started by hand is a rehearsal: it publishes nothing, even if it runs on a tag.
 name: Release
 
 on:
   push:
     tags: ["v[0-9]*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -16,7 +18,12 @@ jobs:
   ci:
     uses: ./.github/workflows/ci.yml
     with:
-      is-release: true
+      script: .ci/run
+
+  release-checks:
+    uses: ./.github/workflows/ci.yml
+    with:
+      script: tests/release.sh
 
   artifacts:
     strategy:
@@ -34,10 +41,12 @@ jobs:
           persist-credentials: false
       - run: bash packaging/release.sh --out dist
       - run: bash tests/package.sh dist
-      - name: Check the tag and the documented glibc version
+      - name: Check that the tag names this version
+        if: github.ref_type == 'tag'
+        run: ls "dist/queen-${GITHUB_REF_NAME#v}-linux-$(uname -m).tar.gz"
+      - name: Check the documented glibc version
         run: |
-          glibc=$(tar -xzOf "dist/queen-${GITHUB_REF_NAME#v}-linux-$(uname -m).tar.gz" --wildcards '*/INSTALL.txt' |
-            grep -o 'glibc [0-9.]* or later')
+          glibc=$(tar -xzOf dist/queen-*.tar.gz --wildcards '*/INSTALL.txt' | grep -o 'glibc [0-9.]* or later')
           grep -F "$glibc" docs/operations/deployment.md
       - uses: actions/upload-artifact@v4
         with:
@@ -46,7 +55,7 @@ jobs:
           if-no-files-found: error
 
   images:
-    needs: [ci, artifacts]
+    needs: [ci, release-checks, artifacts]
     strategy:
       matrix:
         include:
@@ -64,6 +73,7 @@ jobs:
       - run: docker build -f packaging/Dockerfile -t queen .
       - run: docker run --rm queen --version
       - name: Push the image of this architecture
+        if: github.event_name == 'push'
         env:
           ARCHITECTURE: ${{ matrix.architecture }}
           GH_TOKEN: ${{ github.token }}
@@ -97,11 +107,13 @@ jobs:
           cp built/amd64/queen* built/arm64/*.tar.gz built/arm64/*.deb dist
           (cd dist && sha256sum queen* >SHA256SUMS)
       - name: Publish the multi-architecture image
+        if: github.event_name == 'push'
         run: |
           image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
       - name: Publish the release
+        if: github.event_name == 'push'
         run: |
           awk -v version="${GITHUB_REF_NAME#v}" '/^## / { found = $2 == version; next } found' CHANGELOG.md >notes.md
           gh release create "$GITHUB_REF_NAME" --verify-tag --title "queen ${GITHUB_REF_NAME#v}" --notes-file notes.md dist/*

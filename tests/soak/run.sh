@@ -12,7 +12,7 @@
 #   --old-broker   instead of the faults, makes a rolling upgrade from this executable, and goes back
 #   --old-sources  the source tree with the libraries of that release (default: this one)
 #   --rust-client  the executable of client.rs (default: build it in each source tree)
-#   --logs         a directory that gets a copy of the logs
+#   --logs         a directory that gets a copy of the logs; it is created if it is missing
 set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/../../tuning/prerequisites.sh"
 
@@ -23,7 +23,7 @@ while [ $# -gt 0 ]; do
     --old-broker=?*) old_broker=$(realpath "$2") ;;
     --old-sources=?*) old_sources=$(realpath "$2") ;;
     --rust-client=?*) rust_client=$(realpath "$2") ;;
-    --logs=?*) logs=$(realpath "$2") ;;
+    --logs=?*) logs=$(realpath -m "$2") ;;
     --minutes=[0-9]*) minutes=$2 ;;
     --clients=[1-9]*) clients=$2 ;;
     --port=[1-9]*) port=$2 ;;
@@ -31,6 +31,7 @@ while [ $# -gt 0 ]; do
   esac
   shift 2
 done
+if [ -n "$logs" ]; then mkdir -p "$logs"; fi
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 require_rust

@@ -48,7 +48,7 @@ class Jobs:
 
         tasks = [asyncio.create_task(consume(worker)) for worker in range(workers)]
         while len(set(self.done)) + len(await self.dead_letters()) < self.count:
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(0.5)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -63,7 +63,7 @@ async def workers_share_the_jobs(queen):
 async def slow_jobs_run_once_and_in_order(queen, partitions, each):
     # Together, the jobs take longer than their lease.
     jobs = Jobs(queen, 60, partitions)
-    await jobs.run(lambda _: asyncio.sleep(0.1), workers=3, each=each, lease_time=5)
+    await jobs.run(lambda _: asyncio.sleep(0.2), workers=3, each=each, lease_time=10)
     assert jobs.executions == 60, jobs.executions
     for partition in range(partitions):
         numbers = [number for number in jobs.done if number % partitions == partition]
@@ -110,21 +110,27 @@ async def jobs_do_not_share_retries(queen):
 async def slow_jobs_after_fast_ones_run_once(queen):
     # The batch that the fast jobs have earned takes longer than its lease.
     jobs = Jobs(queen, 150, partitions=1)
-    await jobs.run(lambda n: asyncio.sleep(0.15 * (n >= 100)), workers=2, each=True, lease_time=5)
+    await jobs.run(lambda n: asyncio.sleep(0.3 * (n >= 100)), workers=2, each=True, lease_time=10)
     assert jobs.executions == 150, jobs.executions
 
 
-async def main(url):
+async def run_case(url, case, *arguments):
+    # Each case has its own client. If all share one connection pool on a busy machine, an ack can
+    # wait there for longer than its lease.
     async with Queen(url) as queen:
-        await asyncio.wait_for(workers_share_the_jobs(queen), 60)
-        cases = [
-            *(slow_jobs_run_once_and_in_order(queen, *it) for it in [(1, False), (15, True)]),
-            *(one_bad_job_is_one_dead_letter(queen, partitions) for partitions in (1, 100)),
-            *(outage_causes_no_dead_letters(queen, each) for each in (False, True)),
-            jobs_do_not_share_retries(queen),
-            slow_jobs_after_fast_ones_run_once(queen),
-        ]
-        await asyncio.wait_for(asyncio.gather(*cases), 90)
+        await case(queen, *arguments)
+
+
+async def main(url):
+    await asyncio.wait_for(run_case(url, workers_share_the_jobs), 60)
+    cases = [
+        *((slow_jobs_run_once_and_in_order, *it) for it in [(1, False), (15, True)]),
+        *((one_bad_job_is_one_dead_letter, partitions) for partitions in (1, 100)),
+        *((outage_causes_no_dead_letters, each) for each in (False, True)),
+        (jobs_do_not_share_retries,),
+        (slow_jobs_after_fast_ones_run_once,),
+    ]
+    await asyncio.wait_for(asyncio.gather(*(run_case(url, *it) for it in cases)), 180)
     print("ok")
 
 

@@ -221,11 +221,8 @@ impl Shard {
         self.traffic_mut(event.now, queue).pushed += needed.messages;
         let pushed = self.store(event, ring, push);
         if is_overdrawn {
-            self.await_eviction(
-                event,
-                queue,
-                StoredPush { request_id, pushed, bytes: needed.bytes },
-            );
+            let stored = StoredPush { request_id, pushed, bytes: needed.bytes };
+            self.await_eviction(event, queue, stored);
             return Ok(Some(PushOutcome::AwaitsEviction));
         }
         Ok(Some(PushOutcome::Stored(pushed)))

@@ -369,7 +369,9 @@ fn oversized_batch_is_answered_while_the_oldest_message_is_on_a_held_shard() {
 fn thousands_of_waiting_connections_stay_within_the_memory_bound() {
     const CLIENTS: usize = 2_000;
     const BUDGET_BYTES: usize = 12 << 20;
-    let settings = [("QUEEN_CONNECTION_BUFFER_BYTES", BUDGET_BYTES)];
+    // The first connections are idle until the last is ready, which can take minutes in a debug build.
+    let settings =
+        [("QUEEN_CONNECTION_BUFFER_BYTES", BUDGET_BYTES), ("QUEEN_IDLE_TIMEOUT_MS", 3_600_000)];
     each_rig(&[Delay::HeldOwner], &settings, |rig| {
         let queue = rig.queue_on(HELD);
         queue.configure(json!({"maxLength": 10, "policy": "dropOldest"}));

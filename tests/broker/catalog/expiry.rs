@@ -148,13 +148,14 @@ fn implicit_queues_use_the_default_options_of_the_grant() {
     declare(&declared, json!({}));
     database.execute(&format!(
         r#"INSERT INTO queen.ephemeral_grant (tenant, default_options)
-           VALUES ('{}', '{{"maxLength": 2, "policy": "dropOldest"}}')"#,
+           VALUES ('{}', '{{"maxLength": 2, "maxBytes": 5, "policy": "dropOldest"}}')"#,
         TenantId::DEFAULT
     ));
     wait_for_propagation(&database, &[&broker]);
     assert_eq!(old.row().unwrap()["options"]["maxLength"], 2);
-    new.try_push(None, &numbers(0..3)).assert_error(429, "queue_full");
+    new.try_push(None, &[json!("too large")]).assert_error(429, "queue_full");
+    new.push(&numbers(0..3));
     (0..6).for_each(|partition| new.push_to(&partition.to_string(), &numbers(0..1)));
-    assert_eq!((new.drops("bounds"), &new.depth()["tier"]), (4, &json!("implicit")));
+    assert_eq!((new.drops("bounds"), &new.depth()["tier"]), (7, &json!("implicit")));
     assert!(has_option(&declared, "maxLength", 10_000));
 }

@@ -129,12 +129,19 @@ fn unset_retry_options_are_shown_as_such() {
     assert!(!shell.run(&[("queue show q", 0, "retryLimit")]).contains("unset"));
 }
 
-/// Gives each queue 1,900 partitions with a copy of its message, and 50 groups. It is then just
-/// small enough to be counted during a request, and five such queues fit into one listing.
+/// Lets a listing count a tenth of what the broker asks for. At full size, the listing of groups
+/// takes seconds of CPU time, and can reach the statement timeout on a busy machine.
+const REDUCE_LISTING_LIMIT: &str = "
+    ALTER FUNCTION queen.sampled_queues RENAME TO original_sampled_queues;
+    CREATE FUNCTION queen.sampled_queues(queue_ids bigint[], total_cost_max bigint) RETURNS SETOF bigint
+    LANGUAGE sql STABLE AS 'SELECT queen.original_sampled_queues(queue_ids, total_cost_max / 10)'";
+
+/// Gives each queue 190 partitions with a copy of its message, and 50 groups. Five such queues fit
+/// into the reduced limit.
 const ENLARGE_QUEUES: &str = "
     WITH copies AS (
       SELECT part.id * 1000000 + n AS new_id, n, part.queue_id, segment.*
-      FROM queen.durable_segment AS segment, queen.durable_partition AS part, generate_series(2, 1900) AS n
+      FROM queen.durable_segment AS segment, queen.durable_partition AS part, generate_series(2, 190) AS n
       WHERE part.id = segment.partition_id
     ), partitions AS (
       INSERT INTO queen.durable_partition (id, queue_id, name, created_us)
@@ -156,6 +163,7 @@ fn listings_sample_the_queues_that_they_have_no_time_to_count() {
     for number in 1..=6 {
         shell.run(&[(&format!("push q{number} 1"), 0, "")]);
     }
+    database.execute(REDUCE_LISTING_LIMIT);
     database.execute(ENLARGE_QUEUES);
     shell.run(&[("push small 1", 0, "")]);
     // No sample can be taken, because the statement that lists a queue's partitions now fails.
@@ -167,24 +175,24 @@ fn listings_sample_the_queues_that_they_have_no_time_to_count() {
         rows.into_iter().find(|row| row.starts_with(start)).expect(start)
     };
     let queues = shell.run(&[("queue list", 0, "")]);
-    for start in ["q1 1900 1900 0", "q5 1900 1900 0", "q6 - not counted yet -", "small 1 1 0"] {
+    for start in ["q1 190 190 0", "q5 190 190 0", "q6 - not counted yet -", "small 1 1 0"] {
         row(&queues, start);
     }
     let groups = shell.run(&[("group list", 0, "")]);
-    row(&groups, "q5 g1 Stable 1900");
+    row(&groups, "q5 g1 Stable 190");
     row(&groups, "q6 g1 not counted yet not counted yet - - -");
     assert_eq!(client.get("/api/v1/resources/overview").expect(200)["partial"], true);
-    shell.run(&[("group list q6", 0, "1900"), ("queue list q6", 0, "1900")]);
+    shell.run(&[("group list q6", 0, "190"), ("queue list q6", 0, "190")]);
     eventually_within(WAIT_TIMEOUT * 5, "monitoring counts the queue itself", || {
-        broker.metrics().contains(r#"queen_queue_lag{class="durable",queue="q6"} 1900"#)
+        broker.metrics().contains(r#"queen_queue_lag{class="durable",queue="q6"} 190"#)
     });
 
     database.execute(&format!("{rename} hidden TO name"));
     let depth = client.get("/api/v1/resources/queues/q6/depth?limit=1").expect(200);
-    assert_eq!((&depth["pending"], depth.get("statsAge")), (&json!(1_900), None));
+    assert_eq!((&depth["pending"], depth.get("statsAge")), (&json!(190), None));
     eventually_within(WAIT_TIMEOUT, "the queue is sampled", || {
         client.post("/api/v1/stats/refresh", &json!({})).expect(200);
-        row(&shell.run(&[("queue list", 0, "")]), "q6").starts_with("q6 1900 1900")
+        row(&shell.run(&[("queue list", 0, "")]), "q6").starts_with("q6 190 190")
     });
 }
 

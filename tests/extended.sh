@@ -49,7 +49,8 @@ step "installing wrk and k6" bash loadtest/run.sh --install
 step "wrk and k6 scripts" "${cargo_test[@]}" --test scripts
 step "slow unit tests" "${cargo_test[@]}" --lib -- --ignored
 step "wake-ups between cores, with loom" "${cargo_test[@]}" "${loom_test[@]}"
-step "simulations with all seeds" "${cargo_test[@]}" --test simulation -- "${seeded_tests[@]}"
+# No test of `tidy` matches. Without a suite of the root package, Cargo would build most crates again.
+step "simulations with all seeds" "${cargo_test[@]}" --test simulation --test tidy -- "${seeded_tests[@]}"
 join_step
 
 if ! is_missing postgresql; then

@@ -15,6 +15,7 @@ mod store;
 mod tenants;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use uuid::Uuid;
 
@@ -112,10 +113,10 @@ impl Harness {
 
     fn submit(&mut self, command: Command) -> u64 {
         self.requests += 1;
-        self.scheduler.submit(
-            EngineRequest::new(request_id(self.requests), self.tenant, command),
-            self.now_us,
-        );
+        let mut request = EngineRequest::new(request_id(self.requests), self.tenant, command);
+        // The scheduler backdates a request by its real age, which must be zero on a manual clock.
+        request.sent_at += Duration::from_secs(3_600);
+        self.scheduler.submit(request, self.now_us);
         self.requests
     }
 

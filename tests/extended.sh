@@ -30,7 +30,8 @@ fork_step "release build" chrt --idle 0 cargo build --release --locked --bin que
 
 step "clippy" cargo clippy --workspace --all-targets --test history --test scripts --locked -- -D warnings
 step "clippy for the loom model" cargo clippy --workspace "${loom_test[@]}" --locked -- -D warnings
-step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
+# `--examples` enables the features of dev-dependencies, so the crates that clippy has checked are reused.
+step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --lib --bins --examples
 step "examples in doc comments" "${cargo_test[@]}" --doc
 
 # These use the debug broker, which checks for overflow.

@@ -4,6 +4,7 @@
 use std::sync::{Arc, Mutex};
 
 use hashbrown::HashMap;
+use hashlink::LinkedHashSet;
 
 use super::{CacheLimits, EngineRequest};
 use crate::queue::task::Ticket;
@@ -53,13 +54,15 @@ impl EngineBudget {
 pub(super) struct PinBudget {
     bytes: EngineBudget,
     charges: HashMap<Ticket, (TenantId, usize)>,
-    exempt: Option<Ticket>,
+    /// The requests that did not fit, of which the first is exempt. They take turns, because a long
+    /// poll that is woken by another request's loads could otherwise take the exemption every time.
+    turns: LinkedHashSet<Ticket>,
 }
 
 impl PinBudget {
     pub(super) fn new(limit_bytes: usize, has_tenancy: bool) -> PinBudget {
         let bytes = EngineBudget::new(limit_bytes, has_tenancy);
-        PinBudget { bytes, charges: HashMap::new(), exempt: None }
+        PinBudget { bytes, charges: HashMap::new(), turns: LinkedHashSet::new() }
     }
 
     /// Even with a small cache, blocked requests may pin enough for two pops.
@@ -67,7 +70,7 @@ impl PinBudget {
         cache.segment_bytes.max(2 * pop_max_bytes)
     }
 
-    /// Whether a request may pin `bytes` until [`PinBudget::release`]. One that waits for another
+    /// Whether a request may pin `bytes` until [`PinBudget::refund`]. One that waits for another
     /// request is never exempt, because that request may need the exemption to finish.
     pub(super) fn admit(
         &mut self,
@@ -76,17 +79,30 @@ impl PinBudget {
         bytes: usize,
         has_predecessor: bool,
     ) -> bool {
+        if has_predecessor {
+            self.turns.remove(&ticket);
+        }
         // `fits` alone would let a tenant's first request take everything.
         if bytes <= self.bytes.share_max() && self.bytes.fits(tenant, bytes) {
             self.bytes.add(tenant, bytes);
             self.charges.insert(ticket, (tenant, bytes));
             return true;
         }
-        !has_predecessor && *self.exempt.get_or_insert(ticket) == ticket
+        if !has_predecessor {
+            // Unlike `insert`, this keeps the request's place.
+            self.turns.replace(ticket);
+        }
+        self.turns.front() == Some(&ticket)
     }
 
+    /// Forgets a request that is no longer blocked.
     pub(super) fn release(&mut self, ticket: Ticket) {
-        self.exempt.take_if(|exempt| *exempt == ticket);
+        self.turns.remove(&ticket);
+        self.refund(ticket);
+    }
+
+    /// Frees the bytes of a request that is planned again. It keeps its turn.
+    pub(super) fn refund(&mut self, ticket: Ticket) {
         if let Some((tenant, bytes)) = self.charges.remove(&ticket) {
             self.bytes.remove(tenant, bytes);
         }

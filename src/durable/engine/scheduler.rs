@@ -389,7 +389,7 @@ impl Scheduler {
         let needs = Needs { predecessor: self.predecessor(ticket), ..Needs::default() };
         let entry = self.entries.get_mut(&ticket).expect("it is runnable");
         self.cache.usage.unpin(std::mem::take(&mut entry.pins));
-        self.pin_budget.release(ticket);
+        self.pin_budget.refund(ticket);
         entry.request.slot = None;
         let tenant = entry.request.tenant;
         let rows_before = batch.pending.writes.rows();
@@ -425,6 +425,7 @@ impl Scheduler {
                 return;
             }
             Ok(Planned::Parked { until_us, left_messages }) => {
+                self.pin_budget.release(ticket);
                 if let Command::Pop(pop) = &*entry.request.command {
                     // These entries hold the deadlines and subscriptions that will wake the pop.
                     entry.pins = self.cache.usage.pin_touched(|one| match one {

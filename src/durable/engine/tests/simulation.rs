@@ -121,6 +121,25 @@ fn simulate(cache_bytes: usize, pinned_bytes: usize, actions: &[(u8, usize)]) {
     assert_eq!(engine.scheduler.abort(&DbError::Fenced).len(), waiting, "a request is stuck");
 }
 
+/// A push to two queues exceeds the pin budget, and each queue that it loads wakes a discovery pop.
+#[test]
+fn long_poll_does_not_starve_a_push_that_exceeds_the_pin_budget() {
+    let actions = [
+        (3, 3318),
+        (12, 0),
+        (0, 318),
+        (6, 762),
+        (0, 1658),
+        (0, 966),
+        (5, 2124),
+        (12, 0),
+        (6, 0),
+        (3, 2431),
+        (0, 2491),
+    ];
+    simulate(0, 5_000, &actions);
+}
+
 proptest! {
     #[test]
     #[ignore = "slow"]

@@ -95,6 +95,13 @@ impl PinBudget {
         self.turns.front() == Some(&ticket)
     }
 
+    /// Takes the turn from a request that may now wait for long, unless it is using the exemption.
+    pub(super) fn forfeit_unused_turn(&mut self, ticket: Ticket) {
+        if self.turns.front() != Some(&ticket) || self.charges.contains_key(&ticket) {
+            self.turns.remove(&ticket);
+        }
+    }
+
     /// Forgets a request that is no longer blocked.
     pub(super) fn release(&mut self, ticket: Ticket) {
         self.turns.remove(&ticket);
@@ -179,5 +186,28 @@ impl InboxBudget {
             request.memory = Some(InboxCharge::acquire(&self.item_bytes, request.tenant, bytes)?);
         }
         Some(request)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn admit(budget: &mut PinBudget, ticket: Ticket, bytes: usize) -> bool {
+        budget.refund(ticket);
+        budget.admit(ticket, TenantId::DEFAULT, bytes, false)
+    }
+
+    #[test]
+    fn slow_request_keeps_its_turn_only_while_it_uses_the_exemption() {
+        let budget = &mut PinBudget::new(10, false);
+        assert_eq!([1, 2, 3].map(|ticket| admit(budget, ticket, 11)), [true, false, false]);
+        budget.forfeit_unused_turn(1);
+        budget.forfeit_unused_turn(2);
+        assert!(!admit(budget, 3, 11));
+
+        assert!(admit(budget, 1, 10));
+        budget.forfeit_unused_turn(1);
+        assert!(admit(budget, 3, 11));
     }
 }

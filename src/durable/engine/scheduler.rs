@@ -486,6 +486,9 @@ impl Scheduler {
         if let Some((tenant, task)) =
             needs.task.take().or(search.map(|task| (request.tenant, task)))
         {
+            if task.kind != TaskKind::BoundedRead {
+                self.pin_budget.forfeit_unused_turn(ticket);
+            }
             entry.running_task = Some(task.kind);
             batch.contributors.replace(ticket);
             self.locks.set(tenant, &task.scope, Some(ticket));

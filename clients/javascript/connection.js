@@ -8,6 +8,7 @@ import { Backoff, within } from "./timers.js";
 import { TokenSource } from "./tokens.js";
 
 const CLOSE_STEP_TIMEOUT_MS = 3000;
+const RENEWAL_WAIT_MS = 1000;
 // The limit for opening a session starts short, so that the next broker is tried soon.
 const CONNECT_TIMEOUT_MIN_MS = 2000;
 const CONNECT_TIMEOUT_MAX_MS = 32_000;
@@ -113,7 +114,7 @@ export class Connection {
     if (!token && this.#tokens) throw this.#tokens.error;
     try {
       const response = await send(this.#settings);
-      if (!this.#tokens?.error) this.#tokens?.onAccepted();
+      this.#tokens?.onAccepted();
       return response;
     } catch (error) {
       if (error.status !== 401) throw error;
@@ -175,8 +176,10 @@ export class Connection {
    */
   async #connect() {
     await this.#backoff.wait();
-    if (this.#tokens && !this.#isClosed) await this.#tokens.refresh();
-    if (this.#tokens?.error) return this.#onAttemptFailed(this.#tokens.error);
+    // The previous token may still be valid, so a slow or failed callback must not prevent its use.
+    if (this.#settings.token) await within(RENEWAL_WAIT_MS, this.#renewIfDue());
+    else if (this.#tokens && !this.#isClosed) await this.#tokens.refresh();
+    if (!this.#settings.token && this.#tokens?.error) return this.#onAttemptFailed(this.#tokens.error);
     const detached = [];
     const error = await this.#tryEachBroker(detached);
     const first = detached.find((opened) => opened?.session.acceptsWork);
@@ -210,15 +213,15 @@ export class Connection {
         if (session?.hasTimedOut) this.#connectDurationMs = timeoutMs;
         const isUnauthorized = error.status === 401 && settings === this.#settings;
         if (isUnauthorized) this.#tokens?.onRejected();
-        const isReplaced = settings !== this.#settings || (isUnauthorized && this.#tokens?.isDue);
+        if (isUnauthorized && !this.#isClosed) await this.#tokens?.refresh();
         // The next attempt has the new token.
-        if (isReplaced || this.#isClosed) {
+        if (settings !== this.#settings || this.#isClosed) {
           for (const opened of detached) opened.session.retire();
           return;
         }
         this.#skipBroker();
         if (error.code === "unsupported_version") mismatch = error;
-        else if (isRefusal(error)) return error;
+        else if (isRefusal(error)) return isUnauthorized ? (this.#tokens?.error ?? error) : error;
         if (remaining === 1) return mismatch ?? error;
       }
     }

@@ -47,7 +47,7 @@ export class TokenSource {
   }
 
   onAccepted() {
-    this.#attempts = 0;
+    if (!this.error) this.#attempts = 0;
   }
 
   /** A token that has been accepted before is replaced at once, and a new one after a delay. */

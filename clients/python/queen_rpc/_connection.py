@@ -22,6 +22,7 @@ from ._transport import release_descriptor
 # The limit for opening a session starts short, so that the next broker is tried soon.
 CONNECT_TIMEOUT_MIN_S = 3
 CONNECT_TIMEOUT_MAX_S = 32
+RENEWAL_WAIT_S = 1
 CLOSE_HANDSHAKE_TIMEOUT_S = 2
 CLOSED = QueenError("closed", "the client is closed")
 
@@ -174,8 +175,10 @@ class Connection:
     async def open_session(self, timeout):
         """Returns a session or an error: the broker's rejection of `connect`, or "unavailable"."""
         if self.tokens:
-            await self.tokens.refresh()
-            if self.tokens.error:
+            # The previous token may still be valid, so a slow or failed function must not prevent its use.
+            renewal = self.loop.create_task(self.tokens.refresh())
+            await asyncio.wait([renewal], timeout=RENEWAL_WAIT_S if self.settings.token else None)
+            if self.tokens.error and not self.settings.token:
                 return None, self.tokens.error
         session = Session(self, self.urls[0])
         self.sessions = [old for old in self.sessions if not old.is_closed] + [session]
@@ -189,11 +192,11 @@ class Connection:
             if isinstance(error, QueenError) and is_user_limit(error):
                 return None, error
             if isinstance(error, QueenError) and error.status in (400, 401, 403):
-                is_current = session.token == self.settings.token
-                if self.tokens and is_current and error.status == 401:
+                if self.tokens and error.status == 401 and session.token == self.settings.token:
                     self.tokens.on_rejected()
-                    is_current = not self.tokens.is_due()
-                return (None, error) if is_current else await self.open_session(timeout)
+                    await self.tokens.refresh()
+                    error = self.tokens.error or error
+                return (None, error) if session.token == self.settings.token else await self.open_session(timeout)
             if isinstance(error, asyncio.TimeoutError):
                 self.connect_duration_s = timeout
             message = f"cannot connect to {session.host}: {error!r}"
@@ -201,7 +204,7 @@ class Connection:
                 message += f", through the proxy {session.proxy.rpartition('@')[2]}"
             return None, QueenError("unavailable", message)
         self.connect_duration_s = monotonic() - started
-        if self.tokens:
+        if self.tokens and not self.tokens.error:
             self.tokens.on_accepted()
         return session, None
 

@@ -154,9 +154,10 @@ class Http:
                 if tokens and token == self.settings.token:
                     self.rejected_token = token
                     tokens.on_rejected()
-                if token != self.settings.token or (tokens and tokens.is_due()):
+                if token != self.settings.token or (tokens and (tokens.is_due() or tokens.error)):
                     return await self.attempt(request, deadline)
             raise
+        self.rejected_token = None
         if tokens and not tokens.error:
             tokens.on_accepted()
         return result

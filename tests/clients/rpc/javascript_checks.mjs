@@ -670,6 +670,39 @@ const checks = {
     });
   },
 
+  async previousTokenOpensSessionsUntilItIsRejected() {
+    async function check(hangs) {
+      // The renewal of this token is due at once.
+      const old = jwt({ iat: 0, exp: 0.001 });
+      let [valid, next, fail] = [old, old, null];
+      const respond = ({ op, token }) => op === "connect" && token !== valid && UNAUTHORIZED;
+      const failure = new Promise((resolve) => (fail = resolve));
+      const token = () => next ?? failure.then(() => Promise.reject(new Error("signed out")));
+      await withScriptedBroker({ token }, respond, async ({ client, errors, sent, disconnect }) => {
+        const subscription = await client.subscribe("q");
+        next = null;
+        if (!hangs) fail();
+        const dueAt = Date.now() + 1;
+        await until(() => Date.now() > dueAt);
+        disconnect();
+        await assert.rejects(subscription.next(), GapError);
+        assert.deepEqual(tokensOf(sent("connect")), [old, old]);
+        if (hangs) assert(!errors.some(({ message }) => message.includes("token")));
+
+        valid = "new";
+        disconnect();
+        await until(() => sent("connect").length > 2);
+        fail();
+        const failureOfCall = () => client.members("q", { timeoutMs: 10 }).catch(({ message }) => message);
+        while (!(await failureOfCall()).includes("cannot get a token: signed out"));
+        assert(!errors.some(({ code }) => code === "unauthorized"));
+        next = "new";
+        await assert.rejects(subscription.next(), GapError);
+      });
+    }
+    await Promise.all([false, true].map(check));
+  },
+
   async labelThatWouldChangeIsRefusedOrHidden(client, queue, errors) {
     await assert.rejects(client.subscribe(queue, { label: { since: new Map() } }), TypeError);
     const socket = new (load("ws"))(`${url.replace("http", "ws")}/api/v1/ephemeral/session`);

@@ -221,6 +221,63 @@ def test_cancelled_token_function_is_retried(secured_url):
         assert client.members("q", LONG) == []
 
 
+@pytest.mark.parametrize("hangs", [False, True])
+def test_previous_token_opens_sessions_while_its_renewal_fails(secured_url, monkeypatch, hangs):
+    monkeypatch.setattr("queen_rpc._tokens.FUNCTION_TIMEOUT_S", 10 * LONG)
+    monkeypatch.setattr("queen_rpc._connection.RENEWAL_WAIT_S", 0.01, raising=False)
+    tokens = [make_token(600)]
+
+    async def get_token():
+        while hangs and not tokens:
+            await asyncio.sleep(0.01)
+        return tokens.pop()
+
+    async def main():
+        async with Client(secured_url, token=get_token) as client:
+            await client.members("q", LONG)
+            connection = client._connection()
+            connection.tokens.due_at = 0
+            connection.session.abort("lost")
+            assert await client.members("q", LONG) == []
+            await client.ephemeral.push("jobs", 1, timeout=LONG)
+            tokens.append(renewed := make_token(599))
+            await asyncio.to_thread(eventually, lambda: connection.session.token == renewed)
+
+    asyncio.run(main())
+
+
+def test_errors_name_the_failed_renewal_once_the_token_is_rejected(secured_url, monkeypatch):
+    monkeypatch.setattr("queen_rpc._tokens.TokenSource.retry_delay_s", lambda _: 10 * LONG)
+    monkeypatch.setattr("queen_rpc._http.RETRY_TIME_MIN_S", LONG)  # The first error is final.
+
+    def get_token():
+        raise OSError("signed out")
+
+    async def main():
+        async with Client(secured_url, token=get_token) as client:
+            client.set_token("expired")
+            for operation in client._connection().connect, lambda: client.ephemeral.push("q", 1, timeout=LONG):
+                with pytest.raises(QueenError, match="unavailable.*cannot get a token.*signed out"):
+                    await operation()
+
+    asyncio.run(main())
+
+
+def test_token_that_is_accepted_after_a_rejection_survives_a_failed_renewal(secured_url):
+    tokens = [make_token(600)]
+
+    async def main():
+        async with Client(secured_url, token=tokens.pop) as client:
+            connection = client._connection()
+            connection.http.rejected_token = tokens[0]
+            await client.ephemeral.push("q", 1, timeout=LONG)
+            connection.tokens.due_at = 0
+            await connection.tokens.refresh()
+            await client.ephemeral.push("q", 2, timeout=LONG)
+
+    asyncio.run(main())
+
+
 def test_run_fails_when_a_fixed_token_is_rejected(secured_url):
     async def reconnect_with(token):
         client.set_token(token)

@@ -4,9 +4,11 @@ import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { spawn } from "node:child_process";
 import { getEventListeners, on, once } from "node:events";
-import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { createReadStream, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { tmpdir } from "node:os";
+import { createInterface } from "node:readline";
+import { PassThrough } from "node:stream";
 import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { CANCEL, readFrames } from "../../../clients/javascript/frames.js";
 import { ApplicationError, Client, GapError, QueenError } from "../../../clients/javascript/index.js";
@@ -701,6 +703,76 @@ const checks = {
       });
     }
     await Promise.all([false, true].map(check));
+  },
+
+  async returnedStreamIsClosedHoweverItsCallEnds(client, queue) {
+    const file = new URL(import.meta.url);
+    const nodeStream = (stream) => ({ stream, isClosed: () => stream.closed });
+    const sources = {
+      file: () => nodeStream(createReadStream(file)),
+      missing: () => nodeStream(createReadStream(`${file.pathname}.missing`)),
+      lines() {
+        const input = createReadStream(`${file.pathname}.missing`);
+        return { stream: createInterface({ input }), isClosed: () => input.closed };
+      },
+      stalled() {
+        const stream = new PassThrough();
+        stream.write("a");
+        return nodeStream(stream);
+      },
+      web() {
+        let isClosed = false;
+        const stream = new ReadableStream({ pull: (source) => source.enqueue(1), cancel: () => (isClosed = true) });
+        return { stream, isClosed: () => isClosed };
+      },
+    };
+    let [source, isWaiting] = [null, false];
+    async function handler({ kind, waits }, { signal }) {
+      isWaiting = waits;
+      if (waits) await once(signal, "abort");
+      source = sources[kind]();
+      return source.stream;
+    }
+    async function expectClosed() {
+      await until(() => source?.isClosed());
+      source = null;
+    }
+    const worker = new Client(url, { onError() {} });
+    const service = await worker.serve(queue, handler, { concurrency: 1 });
+    await worker.serve(`${queue}.all`, handler, { concurrency: 1, broadcast: true });
+
+    for (const kind in sources) {
+      await assert.rejects(client.request(queue, { kind }, LONG), { handlerCode: "stream_required" });
+      await expectClosed();
+      const [outcome] = await collect(client.requestMany(`${queue}.all`, { kind }, LONG));
+      assert.equal(outcome.handlerCode, "stream_required");
+      await expectClosed();
+      const controller = new AbortController();
+      const parts = collect(client.requestStream(queue, { kind, waits: true }, { ...HOUR, signal: controller.signal }));
+      await until(() => isWaiting);
+      controller.abort();
+      await assert.rejects(parts, { name: "AbortError" });
+      await expectClosed();
+    }
+    const parts = await collect(client.requestStream(queue, { kind: "file" }));
+    assert.deepEqual(Buffer.concat(parts), readFileSync(file));
+    await expectClosed();
+    await assert.rejects(collect(client.requestStream(queue, { kind: "missing" })), /ENOENT/);
+    await expectClosed();
+
+    // A timeout and a lost session cancel a handler in the same way as these.
+    for (const kind of ["stalled", "web"]) {
+      const parts = client.requestStream(queue, { kind }, HOUR);
+      await parts.next();
+      await parts.return();
+      await expectClosed();
+    }
+    const stalled = client.requestStream(queue, { kind: "stalled" }, HOUR);
+    await stalled.next();
+    await service.close({ timeoutMs: 0 });
+    await assert.rejects(stalled.next(), { code: "worker_lost" });
+    await expectClosed();
+    await worker.close();
   },
 
   async labelThatWouldChangeIsRefusedOrHidden(client, queue, errors) {

@@ -300,7 +300,11 @@ class Feed:
 
     def _read(self, timeout):
         async def read():
-            return await asyncio.wait_for(next_item(self._source), timeout)
+            # A watch that is polled would never get its list if each timeout cancelled the request for it.
+            if timeout is None or (isinstance(self._source, queen_rpc.MemberWatch) and self._source._is_stale):
+                return await next_item(self._source)
+            # With a timeout of 0, `wait_for` would cancel the read before it starts.
+            return await asyncio.wait_for(next_item(self._source), max(timeout, 1e-6))
 
         time_left = countdown(timeout)
         while True:

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -163,6 +164,30 @@ def test_subscriptions_and_watches_are_iterators(client):
     assert (next(plain), next(handled), gaps) == (1, 1, [threading.current_thread()])
     plain.close()
     assert list(plain) == []
+
+
+def test_timeout_of_zero_returns_what_has_arrived(client):
+    def poll(feed):
+        deadline = time.monotonic() + LONG
+        while time.monotonic() < deadline:
+            with suppress(TimeoutError):
+                return feed.next(0)
+        pytest.fail("nothing has arrived")
+
+    gaps = []
+    watch = client.watch_members("news")
+    assert poll(watch).members == []
+    news = client.subscribe("news", on_gap=lambda: gaps.append(1))
+    assert poll(watch).type == "joined"
+    for feed in watch, news:
+        with pytest.raises(TimeoutError):
+            feed.next(0)
+    for source in watch._source._changes, news._source:
+        client._loop.loop.call_soon_threadsafe(source._add, sys.modules["queen_rpc._members"].MISSING)
+    for number in range(3):
+        client.publish("news", number, timeout=LONG)
+    assert ([poll(news) for _ in range(3)], gaps) == ([0, 1, 2], [1])
+    assert poll(watch).members == client.members("news", LONG)
 
 
 def test_failure_of_a_listener_counts_as_a_gap(client):

@@ -217,9 +217,11 @@ fn batch_reads_see_batch_writes() {
 #[test]
 fn failed_required_operation_aborts_batch() {
     let tenant = Tenant::new();
-    let version = tenant.write(put("a", string_of(5_000)));
-    tenant.write(put("b", 1));
-    let response = tenant.post("kv", json!([once("b"), once("a"), put("0", 1), put("z", 1)]));
+    let version = tenant.write(put("b", string_of(5_000)));
+    tenant.batch("kv", json!([put("a", 1), put("c", 1)]));
+    // Of three failures, the first in the request is reported, whatever the order of their keys.
+    let response =
+        tenant.post("kv", json!([put("z", 1), once("b"), once("c"), once("a"), put("0", 1)]));
     assert_fields(
         &response.expect(200),
         json!({

@@ -86,6 +86,9 @@ impl Planner<'_> {
     }
 
     /// Evaluates the single-key operations in key order, and then the multi-key reads.
+    ///
+    /// Of several failed required operations, reports the one with the lowest index, because
+    /// clients put once markers and lock guards first.
     pub(crate) fn validate_kv(
         &mut self,
         ops: &[KvOp],
@@ -103,7 +106,11 @@ impl Planner<'_> {
         let mut changes = KvChanges::new();
         let mut budget = ReadBudget { bytes_left: KV_READ_BYTES_MAX, misses: 0 };
         let mut results = Vec::from_iter(ops.iter().map(|_| None));
+        let mut failure: Option<FailedPrecondition> = None;
         for (index, op) in order {
+            if failure.as_ref().is_some_and(|failure| failure.index < index || op.reads_many()) {
+                continue;
+            }
             let outcome = match &op.action {
                 KvAction::Get => {
                     let row = self.current_value(&changes, op, &op.key)?;
@@ -126,9 +133,13 @@ impl Planner<'_> {
                 charge: BufferCharge::NONE,
             };
             if op.required && has_conflict {
-                return Ok(Err(Box::new(FailedPrecondition { index, result })));
+                failure = Some(FailedPrecondition { index, result });
+            } else {
+                results[index] = Some(result);
             }
-            results[index] = Some(result);
+        }
+        if let Some(failure) = failure {
+            return Ok(Err(Box::new(failure)));
         }
         if budget.misses > 0 {
             return Err(Blocked);

@@ -64,7 +64,7 @@ impl<'a> KvResults<'a> {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct KvFailure<'a> {
     ok: bool,
-    /// The required KV operation that failed.
+    /// The first required KV operation in the request that failed.
     failed_index: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     kv_reason: Option<KvConflict>,

@@ -3,7 +3,7 @@
 
 import { Broadcast, Call, Calls, HandlerScope, MembersPage, Publish, requestBody } from "./calls.js";
 import { Connection } from "./connection.js";
-import { Subscription } from "./consumers.js";
+import { Feed, Subscription } from "./consumers.js";
 import { QueenError, closedError } from "./errors.js";
 import { Http, checkNames, isSegment, segment } from "./http.js";
 import { MemberWatch, toMember } from "./members.js";
@@ -79,6 +79,7 @@ export class Client {
   /** Includes those that are closing. */
   #consumers = new Set();
   #isClosing = false;
+  #isClosingFeeds = false;
   /** Closes the client. Set by `run`. */
   #stopRun = null;
   #runError = null;
@@ -265,7 +266,7 @@ export class Client {
   /** Waits for the consumer's first registration, and returns a function that closes it, as `signal` does. */
   async #start(consumer, signal) {
     check("the name", consumer.fields.queue, STRING);
-    if (this.#isClosing) throw closedError();
+    if (consumer instanceof Feed ? this.#isClosingFeeds : this.#isClosing) throw closedError();
     signal?.throwIfAborted();
     const close = (ms) => consumer.close(ms).finally(() => this.#consumers.delete(consumer));
     function onAbort() {
@@ -287,7 +288,12 @@ export class Client {
   async #close(timeoutMs) {
     this.#isClosing = true;
     const deadline = performance.now() + timeoutMs;
-    await Promise.all([...this.#consumers].map((consumer) => consumer.close(timeoutMs)));
+    const withHandlers = [...this.#consumers].filter((consumer) => !(consumer instanceof Feed));
+    await Promise.all(withHandlers.map((consumer) => consumer.close(timeoutMs)));
+    // Feeds close last, because a running handler would take the end of one for the end of the messages.
+    this.#isClosingFeeds = true;
+    const feeds = [...this.#consumers].filter((consumer) => consumer instanceof Feed);
+    await Promise.all(feeds.map((feed) => feed.close(deadline - performance.now())));
     await this.#calls.close(deadline - performance.now());
     await this.#http.close(deadline - performance.now());
     await this.#connection.close();

@@ -377,6 +377,9 @@ export class Client {
    * rejects with that error.
    */
   run(options?: CloseOptions): Promise<void>;
-  /** Closes services, workers and subscriptions, finishes publishes and writes, and fails other calls with `closed`. */
+  /**
+   * Closes services and workers, and then subscriptions and watches, which running handlers may need.
+   * It then finishes publishes and writes, and fails other calls with `closed`.
+   */
   close(options?: CloseOptions): Promise<void>;
 }

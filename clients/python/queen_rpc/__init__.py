@@ -336,16 +336,16 @@ class Client(DurableQueues):
             raise connection.run_error
 
     async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
-        """Closes services, workers and subscriptions, finishes publishes and writes, and fails calls with "closed".
+        """Closes services and workers, and then subscriptions and watches, which running handlers may need.
 
+        It then finishes publishes and writes, and fails calls with "closed".
         Affects only the running event loop. Inside a handler, this returns without waiting.
         """
-        deadline = monotonic() + clamp(timeout)
         connection = self._connections.get(asyncio.get_running_loop()) or self._connection()
-        for consumer in list(connection.consumers):
-            consumer._stop(deadline)
+        connection.close_deadline = min(connection.close_deadline, monotonic() + clamp(timeout))
+        connection.stop_consumers()
         if not connection.closing:
-            connection.closing = asyncio.create_task(connection.close(deadline))
+            connection.closing = asyncio.create_task(connection.close())
         if not any(consumer._is_in_handler() for consumer in connection.consumers):
             await asyncio.shield(connection.closing)
 

@@ -6,6 +6,7 @@ from collections import OrderedDict
 from contextlib import suppress
 from contextvars import Context
 from inspect import isawaitable
+from math import inf
 from random import SystemRandom
 from time import monotonic
 from weakref import WeakSet
@@ -56,6 +57,7 @@ class Connection:
         self.session = None  # The session for new work. Its URL is the first of `urls`.
         self.sessions = []  # Includes retired sessions.
         self.last_error = self.closed_error = self.closing = None
+        self.close_deadline = inf  # The earliest of all calls of `Client.close`.
         self.is_session_needed = asyncio.Event()
         self.attempt_ended = asyncio.Event()
         self.should_close = asyncio.Event()
@@ -268,13 +270,21 @@ class Connection:
         for call in self.caller.calls:
             fail(call.result, CLOSED)
 
-    async def close(self, deadline):
+    def stop_consumers(self):
+        """Stops the services and workers or, once none is left, the subscriptions. Returns their closing tasks.
+
+        A running handler would take the end of its subscription for the end of the messages.
+        """
+        with_handlers = [consumer for consumer in self.consumers if consumer._HAS_HANDLER]
+        return [consumer._stop(self.close_deadline) for consumer in with_handlers or self.consumers]
+
+    async def close(self):
         self.should_close.set()
         while self.consumers:
-            await asyncio.wait([consumer._stop(deadline) for consumer in self.consumers])
+            await asyncio.wait(self.stop_consumers())
         if publishes := [call.result for call in self.caller.calls if isinstance(call, Publish)]:
-            await asyncio.wait(publishes, timeout=deadline - monotonic())
-        await wait_while(lambda: self.http.writes, deadline)
+            await asyncio.wait(publishes, timeout=self.close_deadline - monotonic())
+        await wait_while(lambda: self.http.writes, self.close_deadline)
         self.fail_calls()
         for session in self.sessions:
             session.close()

@@ -52,6 +52,7 @@ impl Client {
     /// Waits for SIGTERM or SIGINT, and then [closes](crate::Service::close) this client's services.
     /// Meanwhile, SIGTERM is ignored, and SIGINT ends the process at once. After this has returned,
     /// both end it. A signal that is repeated within 0.5 s counts once.
+    /// Subscriptions and watches stay open until they are closed or dropped.
     ///
     /// Nothing else in the library handles signals. A program with handlers of its own should close
     /// its services itself.

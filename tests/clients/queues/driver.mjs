@@ -42,8 +42,42 @@ async function handler(job) {
   if (error) throw error === "permanent" ? new PermanentError(error) : new Error(error);
 }
 
+/** See test_closing.py. */
+async function* relay(steps) {
+  for (const [step, name] of steps) {
+    if (step === "close") {
+      await client.close();
+      continue;
+    }
+    const onGap = () => emit({ log: `gap in ${name}` });
+    const feed = await (step === "watch" ? client.watchMembers(name) : client.subscribe(name, { onGap }));
+    if (step === "watch") await feed.next();
+    emit({ log: `reading ${name}` });
+    const { value, done } = await feed.next();
+    if (!done) yield step === "watch" ? value.type : value;
+  }
+}
+
+async function collect(steps) {
+  const items = [];
+  for await (const item of relay(steps)) items.push(item);
+  return items;
+}
+
+async function startRelays(name) {
+  await client.serve(`${name}-stream`, relay, { concurrency: 1 });
+  await client.serve(`${name}-reply`, collect, { concurrency: 1 });
+  await client.work(`${name}-jobs`, (job) => collect(job.payload), { concurrency: 1, leaseMs: 3_600_000 });
+  await client.ephemeral.work(`${name}-ephemeral`, (job) => collect(job.payload), { concurrency: 1 });
+}
+
 async function execute(method, args, options) {
   switch (method) {
+    case "start_relays":
+      return startRelays(...args);
+    case "subscribe":
+      await client.subscribe(...args);
+      return null;
     case "work":
     case "ephemeral.work":
       workers.push(await call(client, method, [...args, handler], options));

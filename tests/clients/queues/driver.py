@@ -72,8 +72,65 @@ def blocking_handler(job):
     finish(job, outcomes[job_id].result())
 
 
+def report_gap(topic):
+    return lambda: emit(log=f"gap in {topic}")
+
+
+async def relay(steps):
+    """See test_closing.py."""
+    for step, name in steps:
+        if step == "close":
+            await client.close()
+            continue
+        if step == "watch":
+            feed = await client.watch_members(name)
+            await anext(feed)
+        else:
+            feed = await client.subscribe(name, on_gap=report_gap(name))
+        emit(log=f"reading {name}")
+        async for item in feed:
+            yield item.type if step == "watch" else item
+            break
+
+
+def blocking_relay(steps):
+    for step, name in steps:
+        if step == "close":
+            client.close()
+            continue
+        if step == "watch":
+            feed = client.watch_members(name)
+            next(feed)
+        else:
+            feed = client.subscribe(name, on_gap=report_gap(name))
+        emit(log=f"reading {name}")
+        for item in feed:
+            yield item.type if step == "watch" else item
+            break
+
+
+async def collect(steps):
+    return [item async for item in relay(steps)]
+
+
+def blocking_collect(steps):
+    return list(blocking_relay(steps))
+
+
+def start_relays(call, name):
+    stream, reply = (blocking_relay, blocking_collect) if IS_SYNC else (relay, collect)
+    call(client.serve, f"{name}-stream", stream, concurrency=1)
+    call(client.serve, f"{name}-reply", reply, concurrency=1)
+    call(client.work, f"{name}-jobs", lambda job: reply(job.payload), concurrency=1, lease=3600)
+    call(client.ephemeral.work, f"{name}-ephemeral", lambda job: reply(job.payload), concurrency=1)
+
+
 def execute(call, method, arguments, options):
     match method:
+        case "start_relays":
+            start_relays(call, *arguments)
+        case "subscribe":
+            call(client.subscribe, *arguments)
         case "work" | "ephemeral.work":
             workers.append(
                 call(attrgetter(method)(client), *arguments, blocking_handler if IS_SYNC else handler, **options)

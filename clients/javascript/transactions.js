@@ -66,18 +66,21 @@ export function encodeTimer({ op, queue, payload = null, key: timerKey, delayMs,
 }
 
 /** Returns false if a once marker existed, and throws for any other rollback. */
-export async function commit(http, writes, acks, options) {
+export async function commit(http, writes, acks, { history = {}, ...options }) {
   const select = (...ops) => writes.filter(({ op }) => ops.includes(op));
   const items = select("push").map(encodePush);
   const markers = select("once").map(encodeKv);
   const operations = items.length ? [...acks, { type: "push", items }] : acks;
   const kv = [...markers, ...select("put", "putIfAbsent", "delete", "kv").map(encodeKv)];
   const body = { operations, kv, timers: select("schedule", "cancelTimer").map(encodeTimer) };
-  const result = await http.send("POST", "/api/v1/transaction", { body, canResend: markers.length > 0, ...options });
+  const canResend = markers.length > 0;
+  const result = await http.send("POST", "/api/v1/transaction", { body, canResend, history, ...options });
   if (result.success) return true;
   // `failedIndex` counts the acks and the pushed items before the KV operations.
   const marker = result.reason === "kv_precondition" && markers[result.failedIndex - acks.length - items.length];
   if (marker) return result.value === marker.value;
+  // An earlier attempt may have caused this rollback. With an ack, the reason would be `rejected_ack`.
+  if (history.unknown && !acks.length) throw history.unknown;
   throw new QueenError(result.reason, result.error);
 }
 

@@ -74,7 +74,7 @@ class DurableQueues(Routes):
     async def commit(self, transaction: Transaction, *, timeout: float = TIMEOUT_S) -> bool:
         """Applies all of the writes or none. Returns False if a once marker existed.
 
-        If a response is lost, a transaction without a marker fails with "outcome_unknown".
+        If a response is lost, this fails with "outcome_unknown", unless a marker shows the outcome.
         """
         if isinstance(transaction, Job):
             raise TypeError("a job is committed when its handler returns; use a Transaction for other writes")

@@ -143,6 +143,7 @@ class Commit(Request):
 
     def __init__(self, writes, ack=None):
         self.marker_value = uuid4().hex  # Identifies the markers that an earlier attempt has stored.
+        self.has_ack = bool(ack)
         operations = [{"type": "ack", **ack}] if ack else []
         markers, kv, timers = [], [], []
         for write in writes:
@@ -171,4 +172,7 @@ class Commit(Request):
             return True
         if response["reason"] == "kv_precondition" and response["failedIndex"] in self.marker_indexes:
             return response.get("value") == self.marker_value
+        # An earlier attempt may have caused this rollback. With an ack, the reason would be "rejected_ack".
+        if self.may_have_run and not self.has_ack:
+            raise QueenError("outcome_unknown", f"a response was lost, and the resend failed with {response['reason']}")
         raise QueenError(response["reason"], response["error"])

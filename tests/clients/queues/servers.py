@@ -203,9 +203,9 @@ class Proxy(socketserver.ThreadingTCPServer):
         self.shutdown()
         self.server_close()
 
-    def lose_response(self, pattern, containing=b""):
-        """Closes the connection instead of forwarding the next such response."""
-        self.pending_loss = pattern, containing
+    def lose_response(self, pattern, containing=b"", then=lambda: None):
+        """Calls `then` and closes the connection, instead of forwarding the next such response."""
+        self.pending_loss = pattern, containing, then
 
     def count(self, pattern):
         return sum(bool(re.search(pattern, request)) for request in self.requests)
@@ -237,5 +237,6 @@ class Proxy(socketserver.ThreadingTCPServer):
                 data = data.replace(self.garbled, self.garbled[::-1])
             if source is broker and (loss := self.pending_loss) and re.search(loss[0], request) and loss[1] in data:
                 self.pending_loss = None
+                loss[2]()
                 return
             (broker if source is client else client).sendall(data)

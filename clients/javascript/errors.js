@@ -44,6 +44,9 @@ export const tooLargeError = (what, maxBytes) =>
     status: 413,
   });
 
+/** Whether the body of an error response is the broker's. That of a gateway may have a `code` too. */
+export const isBrokerError = (body) => typeof body?.code === "string" && Boolean(body.detail || body.error);
+
 /** Converts a `result` or `ended` frame. */
 export const brokerError = ({ code, error, status }) => new QueenError(code, error, { status });
 

@@ -1,6 +1,6 @@
 // Sends HTTP requests to whichever broker is available, and repeats them where that is safe.
 
-import { QueenError, TRANSIENT_CODES, closedError } from "./errors.js";
+import { QueenError, TRANSIENT_CODES, closedError, isBrokerError } from "./errors.js";
 import { CALL_OPTIONS, STRING, check, checkOptions } from "./options.js";
 import { parseJson, toJson } from "./payloads.js";
 import { platform } from "./platform.js";
@@ -33,12 +33,15 @@ export function checkNames(names) {
 }
 
 function responseError(status, body) {
-  const message = body?.detail ?? body?.error ?? `a response with status ${status} is not from a broker; check the URL`;
-  const mayHaveRun = body?.code === "ephemeral_forward_failed" && body.reason !== "not_executed";
-  const code = body?.code ?? (status >= 300 && status < 500 ? "invalid_reply" : "outcome_unknown");
+  if (!isBrokerError(body)) {
+    const code = status >= 300 && status < 500 ? "invalid_reply" : "outcome_unknown";
+    body = { code, error: `a response with status ${status} is not from a broker; check the URL` };
+  }
+  const message = body.detail || body.error;
+  const mayHaveRun = body.code === "ephemeral_forward_failed" && body.reason !== "not_executed";
   // A broker of 0.6.0 says this only in the text.
-  const permanent = body?.permanent ?? (code === "queue_full" && message.includes("can never fit"));
-  return new QueenError(mayHaveRun ? "outcome_unknown" : code, message, { status, permanent });
+  const permanent = body.permanent ?? (body.code === "queue_full" && message.includes("can never fit"));
+  return new QueenError(mayHaveRun ? "outcome_unknown" : body.code, message, { status, permanent });
 }
 
 async function exchange(fetch, broker, { token, tenant }, { method, path, body, acceptsText }, signal) {

@@ -9,6 +9,7 @@ import { json } from "node:stream/consumers";
 import { callbackify, promisify } from "node:util";
 import WebSocket from "ws";
 import { connectTimeoutMs } from "./connection.js";
+import { isBrokerError } from "./errors.js";
 import { platform } from "./platform.js";
 import { selectProxy, tunnel } from "./proxy.js";
 
@@ -35,7 +36,7 @@ class Socket extends WebSocket {
     this.on("unexpected-response", async (_request, response) => {
       const status = response.statusCode;
       const body = await json(response).catch(() => null);
-      this.rejection = { error: `unexpected response with status ${status}`, ...body, status };
+      this.rejection = { error: `unexpected response with status ${status}`, ...(isBrokerError(body) && body), status };
       this.terminate();
     });
   }

@@ -64,8 +64,10 @@ def result_of(request, response, content):
             return body
         code, message = body["code"], body.get("detail") or body["error"]
     except (KeyError, TypeError, ValueError):
+        code = message = None
+    if not (isinstance(code, str) and message):  # The error of a gateway may have a code too.
         code = "invalid_reply" if 300 <= status < 500 else "outcome_unknown"
-        raise QueenError(code, f"a response with status {status} is not from a broker; check the URL", status) from None
+        raise QueenError(code, f"a response with status {status} is not from a broker; check the URL", status)
     if code == "ephemeral_forward_failed" and body.get("reason") != "not_executed":
         code = "outcome_unknown"
     # A broker of 0.6.0 says this only in the text.

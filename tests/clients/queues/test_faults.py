@@ -2,12 +2,12 @@
 
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from remote import RemoteError, Writes
-from servers import HOST, eventually
+from servers import HOST, LONG, eventually
 from test_workers import LONG_LEASE, effects, paused, step
 
 
@@ -106,6 +106,31 @@ def test_web_page_is_not_taken_for_a_result(connect, broker, queue):
         worker.work(queue, concurrency=1)
         worker.expect_job(1)
         worker.wait_for_log("not from a broker")
+
+
+def test_gateway_response_is_not_taken_for_an_error_of_the_broker(connect, broker, queue):
+    bodies = [
+        '{"code": 504, "message": "timed out"}',
+        '{"code": 504, "error": "timed out", "permanent": true}',
+        '{"code": "gateway_timeout", "message": "timed out"}',
+    ]
+    with ExitStack() as stack:
+        urls = [stack.enter_context(fixed_response("504 Gateway Timeout", "application/json", body)) for body in bodies]
+        # After each of these errors, a client moves to its next URL.
+        producer, worker = (connect(QUEEN_URL=",".join([*urls, *urls, broker.url])) for _ in range(2))
+        for _ in urls:
+            with pytest.raises(RemoteError, match="^outcome_unknown: .*not from a broker"):
+                producer.commit(Writes().push(queue, "not resent"))
+        producer.push(queue, "resent", timeout=LONG)
+        worker.work(queue, concurrency=1)
+        worker.expect_job("resent")
+
+
+def test_session_passes_a_gateway_that_sends_its_own_error_response(connect, broker, name):
+    with fixed_response("404 Not Found", "application/json", '{"code": 404, "message": "no route"}') as url:
+        connect(QUEEN_URL=f"{url},{broker.url}").serve(name, concurrency=1)
+        with pytest.raises(RemoteError, match="^unavailable: "):
+            connect(QUEEN_URL=url).request(name, 1, timeout=0.5)
 
 
 def test_work_explains_how_to_choose_concurrency(client, queue):

@@ -106,11 +106,8 @@ impl Planner<'_> {
         let mut changes = KvChanges::new();
         let mut budget = ReadBudget { bytes_left: KV_READ_BYTES_MAX, misses: 0 };
         let mut results = Vec::from_iter(ops.iter().map(|_| None));
-        let mut failure: Option<FailedPrecondition> = None;
+        let mut failed = Vec::new();
         for (index, op) in order {
-            if failure.as_ref().is_some_and(|failure| failure.index < index || op.reads_many()) {
-                continue;
-            }
             let outcome = match &op.action {
                 KvAction::Get => {
                     let row = self.current_value(&changes, op, &op.key)?;
@@ -122,29 +119,24 @@ impl Planner<'_> {
                     merge_changes(&mut page, &changes, op, request);
                     KvOutcome::Page(truncate(page, request, &mut budget))
                 }
-                _ => KvOutcome::Conditional(self.evaluate_write(&mut changes, op)?),
+                _ => {
+                    let write = self.evaluate_write(&mut changes, op)?;
+                    failed.extend((op.required && write.conflict.is_some()).then_some(index));
+                    KvOutcome::Conditional(write)
+                }
             };
-            let has_conflict =
-                matches!(&outcome, KvOutcome::Conditional(write) if write.conflict.is_some());
-            let result = KvResult {
-                name: op.name,
-                key: op.key.clone(),
-                outcome,
-                charge: BufferCharge::NONE,
-            };
-            if op.required && has_conflict {
-                failure = Some(FailedPrecondition { index, result });
-            } else {
-                results[index] = Some(result);
-            }
-        }
-        if let Some(failure) = failure {
-            return Ok(Err(Box::new(failure)));
+            let key = op.key.clone();
+            results[index] =
+                Some(KvResult { name: op.name, key, outcome, charge: BufferCharge::NONE });
         }
         if budget.misses > 0 {
             return Err(Blocked);
         }
         let mut results: Vec<KvResult> = results.into_iter().flatten().collect();
+        if let Some(index) = failed.into_iter().min() {
+            let result = results.swap_remove(index);
+            return Ok(Err(Box::new(FailedPrecondition { index, result })));
+        }
         let charge = self
             .settings
             .responses

@@ -55,7 +55,8 @@ def segment(name, argument="queue"):
 def result_of(request, response, content):
     """Returns the body of a response, or raises its error."""
     status = response.status
-    try:
+    code = message = None
+    with suppress(KeyError, TypeError, ValueError):
         is_json = content and response.content_type == "application/json"
         if status == 204 or (status < 300 and request.accepts_text and not is_json):
             return content.decode() or None
@@ -63,8 +64,6 @@ def result_of(request, response, content):
         if status < 300:
             return body
         code, message = body["code"], body.get("detail") or body["error"]
-    except (KeyError, TypeError, ValueError):
-        code = message = None
     if not (isinstance(code, str) and message):  # The error of a gateway may have a code too.
         code = "invalid_reply" if 300 <= status < 500 else "outcome_unknown"
         raise QueenError(code, f"a response with status {status} is not from a broker; check the URL", status)

@@ -15,6 +15,7 @@ mod cursors;
 mod dedup;
 mod discovery;
 mod evict;
+mod held_timers;
 mod invalidate;
 mod keys;
 mod ledger;
@@ -73,6 +74,7 @@ pub(crate) struct Cache {
     pub(crate) next_due_us: [i64; 5],
     /// By `DueKind`.
     scan_starts: [ScanStart; 5],
+    pub(crate) held_timers: held_timers::HeldTimers,
     /// The next search for each tenant's due expiry checks starts after the queue with this id.
     pub(crate) checks_after_queue_id: i64,
     pub(crate) activity: Activity,

@@ -18,7 +18,7 @@ use crate::cache::{
 };
 use crate::meter::Traffic;
 use crate::queue_meter::{ConsumerEvent, QueueEvents};
-use crate::status::WaitingPops;
+use crate::status::{SpooledPartitions, WaitingPops};
 use crate::storage::cipher::PayloadCipher;
 use crate::storage::{
     CheckSubject, CursorRead, CursorState, NewPartition, PartitionLookup, QueueName, QueueRow,
@@ -50,6 +50,8 @@ pub struct DurableSettings {
     pub ttl_tick_us: i64,
     /// Counts the waiting long polls, which keep a queue from expiring and appear in statistics.
     pub waiting: Arc<WaitingPops>,
+    /// The partitions with messages in this broker's spool, which timers must not overtake.
+    pub spooled: Arc<SpooledPartitions>,
 }
 
 /// The request cannot be planned yet; [`Planner::needs`] says why.

@@ -157,12 +157,17 @@ impl Store for Storage {
     fn find_due_timers(
         &mut self,
         scan: DueScan,
-        skipped: &[QueueName],
+        skipped_queues: &[QueueName],
+        skipped_partitions: &[SkippedPartition],
     ) -> Result<DuePage<Timer>, DbError> {
-        // The future timers of a skipped queue could be many, and the caller scans again soon.
-        let end_us = scan.now_us + if skipped.is_empty() { LOOKAHEAD_US } else { 1 };
-        let tenants = column(skipped, |queue| queue.tenant.as_uuid());
-        let names = column(skipped, |queue| &*queue.name);
+        // The skipped future timers could be many, and the caller scans again soon.
+        let skips_none = skipped_queues.is_empty() && skipped_partitions.is_empty();
+        let end_us = scan.now_us + if skips_none { LOOKAHEAD_US } else { 1 };
+        let tenants = column(skipped_queues, |queue| queue.tenant.as_uuid());
+        let names = column(skipped_queues, |queue| &*queue.name);
+        let partition_tenants = column(skipped_partitions, |one| one.queue.tenant.as_uuid());
+        let partition_queues = column(skipped_partitions, |one| &*one.queue.name);
+        let partitions = column(skipped_partitions, |one| &*one.name);
         let params: Params<'_> = &[
             &scan.now_us,
             &(scan.rows_max as i64),
@@ -171,6 +176,9 @@ impl Store for Storage {
             &names,
             &scan.from_us,
             &end_us,
+            &partition_tenants,
+            &partition_queues,
+            &partitions,
         ];
         let rows = self.read(include_str!("sql/load/due_timers.sql"), params)?;
         let mut page = DuePage::from_rows(&rows, Timer::from_row)?.ending_at(end_us);
@@ -183,6 +191,9 @@ impl Store for Storage {
                 &names,
                 &last.due_us,
                 &last.record.message_id,
+                &partition_tenants,
+                &partition_queues,
+                &partitions,
             ];
             let rows = self.read(include_str!("sql/load/due_timers_by_tenant.sql"), params)?;
             for row in &rows {

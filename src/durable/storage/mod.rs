@@ -43,7 +43,7 @@ pub use self::rows::{
 };
 pub use self::state::DueScan;
 pub(crate) use self::state::{
-    DuePage, StateKey, StateKind, StateRow, TenantUsage, Timer, kv_row_of,
+    DuePage, SkippedPartition, StateKey, StateKind, StateRow, TenantUsage, Timer, kv_row_of,
 };
 pub use self::store::Store;
 pub(crate) use self::store::{Params, READ_OFFSETS_MAX};

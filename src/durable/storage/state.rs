@@ -9,6 +9,7 @@ use serde::Serialize;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
+use super::QueueName;
 use super::cipher::AssociatedData;
 use crate::types::{KvRow, Lifetime, PayloadFormat, Record};
 use queen_postgres::DbError;
@@ -202,6 +203,13 @@ pub struct DueScan {
     pub from_us: i64,
     pub now_us: i64,
     pub rows_max: usize,
+}
+
+/// A partition whose timers a scan leaves out.
+#[derive(Clone, Debug)]
+pub struct SkippedPartition {
+    pub(crate) queue: QueueName,
+    pub(crate) name: Box<str>,
 }
 
 /// The earliest rows that are due. Under a backlog, the next rows of each tenant may follow them.

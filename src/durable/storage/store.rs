@@ -8,7 +8,7 @@ use super::{
     BacklogPage, BacklogScan, CheckScan, CursorRead, CursorState, DeadLetterPage, DiscoveryLoad,
     DuePage, DueScan, ExpiryCheck, HashRow, LeaseLookup, LeasedCursor, NewGroup, OffsetRange,
     PartitionLookup, PartitionRow, QueueLoad, QueueName, QueuePosition, SegmentLoad, SegmentRead,
-    Selector, StateKey, StateRow, TenantChecks, Timer,
+    Selector, SkippedPartition, StateKey, StateRow, TenantChecks, Timer,
 };
 use crate::types::{Cancellation, DueKind, Replay};
 use queen_postgres::DbError;
@@ -82,7 +82,8 @@ pub trait Store {
     fn find_due_timers(
         &mut self,
         scan: DueScan,
-        skipped: &[QueueName],
+        skipped_queues: &[QueueName],
+        skipped_partitions: &[SkippedPartition],
     ) -> Result<DuePage<Timer>, DbError>;
 
     /// Returns each key with its expiry time.

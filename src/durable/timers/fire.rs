@@ -39,7 +39,8 @@ pub(super) fn push_key(timer: &Timer) -> PushKey<'_> {
 }
 
 impl Planner<'_> {
-    /// Fires the earliest due timers. Those of a locked queue wait, without delaying the others.
+    /// Fires the earliest due timers. Those of a locked queue or a spooled partition wait, without
+    /// delaying the others.
     pub(crate) fn fire_due_timers(&mut self, step: &DueStep) -> Plan<()> {
         let now_us = self.now_us;
         let locked = self.locks.locked_queues();
@@ -48,9 +49,10 @@ impl Planner<'_> {
         }
         let Some(page) = self.scratch.due_timers.clone() else {
             let scan = self.cache.begin_scan(step, now_us);
+            let held = self.cache.held_timers.partitions(&self.settings.spooled);
             return self.spawn_bounded_read(move |store| {
-                let page = store.find_due_timers(scan, &locked)?;
-                let has_skipped = !locked.is_empty();
+                let page = store.find_due_timers(scan, &locked, &held)?;
+                let has_skipped = !locked.is_empty() || !held.is_empty();
                 Ok(StepOutcome::resume(move |cache, scratch| {
                     if !has_skipped {
                         cache.end_scan(DueKind::Timers, page.first_due_us(|timer| timer.due_us));
@@ -98,6 +100,11 @@ impl Planner<'_> {
                 && self.fires_timers
                 && self.locks.queue_holder(key.tenant, &key.scope).is_none()
         });
+        let count = timers.len();
+        timers.retain(|timer| !self.cache.held_timers.hold(timer, &self.settings.spooled));
+        if timers.len() < count {
+            self.cache.note_due(DueKind::Timers, self.now_us + 1);
+        }
         Ok(timers)
     }
 

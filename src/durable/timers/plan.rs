@@ -66,7 +66,8 @@ impl Planner<'_> {
                 let created_us = previous.map_or(self.now_us, |timer| timer.created_us);
                 let timer = self.new_timer(key, schedule, created_us)?;
                 let scheduled = (timer.record.message_id, timer.deliver_us);
-                if self.fires_timers && timer.due_us <= self.now_us {
+                let is_due = self.fires_timers && timer.due_us <= self.now_us;
+                if is_due && !self.cache.held_timers.hold(&timer, &self.settings.spooled) {
                     timers.due.push(timer);
                 } else {
                     timers.pending.push(timer);

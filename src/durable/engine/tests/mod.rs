@@ -78,6 +78,7 @@ impl Harness {
             timer_tick_us: 50_000,
             ttl_tick_us: 100_000,
             waiting: Default::default(),
+            spooled: Default::default(),
             cache: CacheLimits { metadata_bytes: bytes, segment_bytes: bytes, dedup_bytes: bytes },
         };
         Harness {

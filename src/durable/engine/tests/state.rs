@@ -8,7 +8,7 @@ use crate::queue::task::TaskKind;
 
 const DAY_MS: i64 = 86_400_000;
 
-fn schedule(path: &str, delay_ms: i64) -> TimerOp {
+pub(super) fn schedule(path: &str, delay_ms: i64) -> TimerOp {
     let item = item(path);
     TimerOp {
         queue: item.queue.into(),
@@ -38,7 +38,7 @@ fn put(key: &str, ttl_ms: i64) -> KvOp {
 }
 
 impl Harness {
-    fn write(&mut self, kv: Vec<KvOp>, timers: Vec<TimerOp>) {
+    pub(super) fn write(&mut self, kv: Vec<KvOp>, timers: Vec<TimerOp>) {
         self.call(Command::Transaction(Transaction { kv, timers, ..Transaction::default() }))
             .unwrap();
     }
@@ -61,6 +61,27 @@ fn timers_fire_in_due_order_and_never_early() {
         engine.advance(2);
         assert_eq!(engine.received(waiting), ["b", "a"]);
         assert!(engine.store.timers.is_empty());
+    });
+}
+
+#[test]
+fn timers_wait_for_the_spool_only_in_its_partitions() {
+    warm_and_cold(|engine| {
+        engine.start_tickers();
+        // They fill more than one page of a scan.
+        let ids = Vec::from_iter((1..=600).map(|number| number.to_string()));
+        engine.write(vec![], ids.iter().zip(1..).map(|(id, ms)| schedule(id, ms)).collect());
+        engine.write(vec![], vec![schedule("x/other", 700)]);
+        engine.settings.spooled.add(partition_hash(engine.tenant, "q", "p"), 0, 10);
+        engine.advance(1_000);
+        engine.write(vec![], vec![schedule("already-due", 0)]);
+        engine.advance(50);
+        assert_eq!(engine.pop(auto_ack(pop("q"))), ["other"]);
+
+        engine.settings.spooled.set_replayed(1);
+        engine.advance(50);
+        let expected = Vec::from_iter(ids.iter().map(String::as_str).chain(["already-due"]));
+        assert_eq!(engine.pop(Pop { batch: 1_000, ..pop("q") }), expected);
     });
 }
 

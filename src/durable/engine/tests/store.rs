@@ -187,18 +187,22 @@ impl Store for MemoryStore {
     fn find_due_timers(
         &mut self,
         scan: DueScan,
-        skipped: &[QueueName],
+        skipped_queues: &[QueueName],
+        skipped_partitions: &[SkippedPartition],
     ) -> Result<DuePage<Timer>, DbError> {
         self.record_scan(DueKind::Timers, scan);
         let timers = self.timers.values().filter(|timer| {
             timer.due_us >= scan.from_us
-                && skipped.iter().all(|queue| queue.name != timer.key.scope)
+                && skipped_queues.iter().all(|queue| queue.name != timer.key.scope)
+                && (skipped_partitions.iter())
+                    .all(|one| one.queue.name != timer.key.scope || one.name != timer.partition)
         });
-        Ok(due_page(
-            timers.map(|timer| (timer.due_us, timer)).collect(),
-            scan.now_us,
-            scan.rows_max,
-        ))
+        let rows = timers.map(|timer| (timer.due_us, timer)).collect();
+        let mut page = due_page(rows, scan.now_us, scan.rows_max);
+        if !skipped_partitions.is_empty() {
+            page.next_due_us = page.next_due_us.min(scan.now_us + 1);
+        }
+        Ok(page)
     }
 
     fn find_expired_keys(&mut self, scan: DueScan) -> DbResult<DuePage<(i64, StateKey)>> {

@@ -169,6 +169,7 @@ fn durable_settings(config: &Config, shared: &Shared, log_group: usize) -> Durab
         timer_tick_us: config.durable.timer_tick.as_micros() as i64,
         ttl_tick_us: config.ephemeral.ttl_tick_ms as i64 * 1_000,
         waiting: Arc::clone(&status.waiting_pops),
+        spooled: Arc::clone(&status.spooled_partitions),
         cache: CacheLimits {
             metadata_bytes: config.durable.cache_bytes / 2 / groups,
             segment_bytes: config.durable.cache_bytes / 2 / groups,

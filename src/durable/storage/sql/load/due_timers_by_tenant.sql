@@ -1,6 +1,6 @@
 -- Each tenant's earliest timers that are due at time $1, after the one with due time $6 and message
--- id $7, except those of the queues in $4 (tenants) and $5 (names). The tenants share $2 rows and $3
--- decompressed bytes equally. The comparison with the default tenant selects the index.
+-- id $7, except those that due_timers.sql skips. The tenants share $2 rows and $3 decompressed bytes
+-- equally. The comparison with the default tenant selects the index.
 WITH waiting AS (
   SELECT totals.tenant, count(*) OVER () AS tenants FROM queen.tenant_usage AS totals
   WHERE timer_rows > 0 AND queen.log_group() = (
@@ -19,6 +19,7 @@ WITH waiting AS (
     WHERE tenant = waiting.tenant AND tenant <> '00000000-0000-0000-0000-000000000001'
       AND (due_us, message_id) > ($6::bigint, $7::uuid) AND due_us <= $1
       AND (tenant, queue) NOT IN (SELECT unnest($4::uuid[]), unnest($5::text[]))
+      AND (tenant, queue, partition) NOT IN (SELECT * FROM unnest($8::uuid[], $9::text[], $10::text[]))
     ORDER BY due_us, message_id LIMIT greatest(1, $2::bigint / waiting.tenants)
   ) AS own
 )

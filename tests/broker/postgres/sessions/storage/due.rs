@@ -59,7 +59,7 @@ fn scans_skip_the_index_entries_of_deleted_rows() {
     insert(&fixture.database, &format!("SELECT {START_US}"));
     let storage = &mut fixture.storage;
     let timers = count_blocks(storage, "timer", |storage| {
-        let page = storage.find_due_timers(SCAN, &[]).unwrap();
+        let page = storage.find_due_timers(SCAN, &[], &[]).unwrap();
         (page.rows.len(), page.next_due_us)
     });
     let keys = count_blocks(storage, "kv", |storage| {
@@ -83,7 +83,7 @@ fn page_of_timers_is_limited_in_decompressed_bytes() {
     let (mut fixture, _) = Fixture::with_partitions(0);
     insert(&fixture.database, &format!("SELECT {START_US} + generate_series(0, 9)"));
     fixture.database.run("UPDATE queen.timer SET zstd = true, payload_bytes = 1 << 20");
-    let page = fixture.storage.find_due_timers(SCAN, &[]).unwrap();
+    let page = fixture.storage.find_due_timers(SCAN, &[], &[]).unwrap();
     assert_eq!((page.rows.len(), page.next_due_us), (4, START_US + 4));
 }
 

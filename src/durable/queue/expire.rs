@@ -32,7 +32,7 @@ const SPANNED_HOLES_MAX: i64 = 4_096;
 pub(super) fn due_us(ttl: QueueTtl, record: &Record, grace_us: i64) -> Option<i64> {
     let deadline_us = ttl.deadline_us(record.created_us, record.ttl_ms())?;
     let arrival_us = record.created_us + ttl.delay_us;
-    let is_final = ttl.cutoff.covers(record.created_us, record.ttl_ms());
+    let is_final = record.is_overdue() || ttl.cutoff.covers(record.created_us, record.ttl_ms());
     Some(if deadline_us > arrival_us || is_final { deadline_us } else { arrival_us + grace_us })
 }
 

@@ -117,7 +117,7 @@ impl Planner<'_> {
         let mut first_index = HashMap::with_capacity(keys.size_hint().0);
         collect_all(keys.enumerate().map(|(index, (key, accepted_us))| {
             self.tenant = key.tenant;
-            let partition = self.push_partition(key)?;
+            let partition = self.push_partition(key, accepted_us)?;
             let queue = partition.queue;
             let window_us = i64::from(self.options(queue).dedup_window_s) * 1_000_000;
             let age_max_us = match key.id_source {
@@ -146,11 +146,14 @@ impl Planner<'_> {
 
     /// Looks up a message's partition. While a task changes the queue's cursors, the cached ones may
     /// be outdated and the partition's row may be locked, so a push that uses either waits.
-    fn push_partition(&mut self, key: PushKey<'_>) -> Plan<PartitionRef> {
+    fn push_partition(&mut self, key: PushKey<'_>, accepted_us: i64) -> Plan<PartitionRef> {
         let queue = self.queue_after(self.locks.push_holder(key.tenant, key.queue), key.queue)?;
         let partition = self.partition(queue, key.partition)?;
         let cached = self.cache.partition(partition);
-        let updates_row = key.has_ttl && cached.exists && cached.expired.is_none();
+        // A spooled message may get the rest of the queue's TTL as its own.
+        let has_ttl =
+            key.has_ttl || (accepted_us < self.now_us && self.options(queue).ttl().has_queue_ttl());
+        let updates_row = has_ttl && cached.exists && cached.expired.is_none();
         if updates_row || self.options(queue).max_size > 0 {
             self.wait_for(self.locks.queue_holder(key.tenant, key.queue))?;
         }
@@ -298,10 +301,14 @@ impl Planner<'_> {
     }
 
     fn append(&mut self, partition: PartitionRef, mut record: Record) -> Appended {
+        // Creation times must not decrease in a partition, but a spooled message can be older.
+        let written_us = self.cache.partition(partition).written_us;
+        if record.created_us < written_us {
+            self.options(partition.queue).ttl().raise_created(&mut record, written_us);
+        }
         let queue = self.cache.queue_mut(partition.queue);
         let cached = queue.partitions.get_mut(&partition.id).expect("validation loaded it");
         let appended = Appended { offset: cached.next_offset, message_id: record.message_id };
-        record.created_us = record.created_us.max(cached.written_us);
         cached.written_us = record.created_us;
         cached.next_offset += 1;
         cached.has_appends = true;

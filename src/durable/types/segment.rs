@@ -5,7 +5,8 @@
 //! message   u32 length of the rest, u8 flags, i64 created (microseconds), 16 bytes id,
 //!           u16 length and transaction id, [16 bytes trace id], [u16 length and producer],
 //!           [u64 TTL (milliseconds, all ones for none), u32 deaths, u16 length and path], payload
-//! flags     1: has a trace id, 2: has a producer, 4: the payload is encrypted, 8: has a lifetime
+//! flags     1: has a trace id, 2: has a producer, 4: the payload is encrypted, 8: has a lifetime,
+//!           16: is overdue, which has no field and is ignored before 0.7.3
 //! ```
 //! Integers are little-endian. The format is persistent: the only allowed change is a new flag.
 
@@ -18,6 +19,7 @@ const HAS_TRACE: u8 = 1;
 const HAS_PRODUCER: u8 = 2;
 const IS_ENCRYPTED: u8 = 4;
 const HAS_LIFETIME: u8 = 8;
+const IS_OVERDUE: u8 = 16;
 
 /// A prefix of this length has all of a message except the end of its payload. The fields before
 /// the payload take less than 10 KiB, most of it for the longest path.
@@ -46,9 +48,14 @@ impl Record {
         self.lifetime.as_ref()?.ttl_ms
     }
 
+    /// See [`Lifetime::is_overdue`].
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.lifetime.as_ref().is_some_and(|lifetime| lifetime.is_overdue)
+    }
+
     /// The lifetime of a replayed or republished copy, which does not inherit the TTL.
     pub(crate) fn next_lifetime(&self, path: Bytes) -> Box<Lifetime> {
-        Box::new(Lifetime { ttl_ms: None, deaths: self.death_count(), path })
+        Box::new(Lifetime { deaths: self.death_count(), path, ..Lifetime::default() })
     }
 
     /// The number of times that the message has failed or expired, counting the present failure.
@@ -96,7 +103,8 @@ impl SegmentWriter {
         let flags = flag(record.trace_id.is_some(), HAS_TRACE)
             | flag(record.producer.is_some(), HAS_PRODUCER)
             | flag(record.encrypted, IS_ENCRYPTED)
-            | flag(record.lifetime.is_some(), HAS_LIFETIME);
+            | flag(record.lifetime.is_some(), HAS_LIFETIME)
+            | flag(record.is_overdue(), IS_OVERDUE);
         self.bytes.put_u8(flags);
         self.bytes.put_i64_le(record.created_us);
         self.bytes.put_slice(record.message_id.as_bytes());
@@ -211,6 +219,7 @@ fn decode_record(mut bytes: Bytes) -> Option<Record> {
         0 => None,
         _ => Some(Box::new(Lifetime {
             ttl_ms: Some(bytes.try_get_u64_le().ok()?).filter(|&ms| ms != u64::MAX),
+            is_overdue: flags & IS_OVERDUE != 0,
             deaths: bytes.try_get_u32_le().ok()?,
             path: take_prefixed(&mut bytes)?,
         })),

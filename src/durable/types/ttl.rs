@@ -3,12 +3,15 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::Record;
 use queen_types::{DEADLINE_RESOLUTION_MS, deadline_ms, lower_limit};
 
 /// The optional part of a stored message: its own TTL, and its history of failures.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lifetime {
     pub(crate) ttl_ms: Option<u64>,
+    /// The message's time ran out in a spool, so not even a waiting pop may receive it.
+    pub(crate) is_overdue: bool,
     /// Times that the message was replayed from the DLQ or republished.
     pub(crate) deaths: u32,
     /// Eight-byte hashes of the queues that have republished it, for detecting a cycle.
@@ -65,6 +68,18 @@ impl QueueTtl {
             .map(|ttl_ms| deadline_us(created_us.saturating_add(self.delay_us), ttl_ms));
         let is_covered = self.cutoff.covers(created_us, message_ttl_ms);
         lower_limit(current_us, is_covered.then_some(self.cutoff.at_us))
+    }
+
+    /// Raises a message's creation time. The time that is then left becomes its own TTL, so that
+    /// it keeps its deadline.
+    pub(crate) fn raise_created(self, record: &mut Record, created_us: i64) {
+        if let Some(deadline_us) = self.deadline_us(record.created_us, record.ttl_ms()) {
+            let left_ms = deadline_us / 1_000 - (created_us + self.delay_us) / 1_000;
+            let lifetime = record.lifetime.get_or_insert_default();
+            lifetime.ttl_ms = Some(left_ms.max(0).cast_unsigned());
+            lifetime.is_overdue = left_ms <= 0;
+        }
+        record.created_us = created_us;
     }
 
     /// Whether messages without their own TTL can expire.

@@ -47,6 +47,15 @@ fn run_instruction(
         }
         "drop" => engine.configure(|options| options.on_expired = Set(OnExpired::Drop)),
         "push" => assert_eq!(engine.call(push_with_ttls(argument)).is_err(), expected == ["full"]),
+        // The first number is the time in the spool, in milliseconds.
+        "replay" => {
+            let (age_ms, paths) = argument.split_once(' ').unwrap();
+            let Command::Push(items) = push_with_ttls(paths) else { unreachable!() };
+            let Command::ReplaySpool(mut replay) = spool_replay(&items) else { unreachable!() };
+            let accepted_us = engine.now_us - age_ms.parse::<i64>().unwrap() * 1_000;
+            replay.entries.iter_mut().for_each(|entry| entry.record.created_us = accepted_us);
+            engine.call(Command::ReplaySpool(replay)).unwrap();
+        }
         "wait" => engine.advance(number() as i64),
         // The next instruction runs before any check.
         "jump" => engine.now_us += number() as i64 * 1_000,
@@ -111,6 +120,17 @@ fn deadlines() {
         "delay 1, push a:500, wait 1499, dlq =, pop = a",
         "delay 1, ttl 500, push a, wait 1500, dlq = a",
         "ttl 2000, push a b:500, wait 400, restart, wait 80, dlq = b, restart, wait 1480, dlq = b a",
+    ]);
+}
+
+#[test]
+fn spooled_message_keeps_its_deadline_behind_a_newer_one() {
+    run(&[
+        "push a, replay 400 b:1000, restart, wait 480, dlq =, wait 100, dlq = b",
+        "ttl 1000, push a, replay 400 b c:500, wait 100, dlq = c, wait 500, dlq = c b, pop = a",
+        "push a, pop = a, ack, park, replay 400 b:300 c, woken = c, dlq = b@g",
+        "ttl 300, push a, pop = a, ack, park, replay 400 b, push c, woken = c, dlq = b@g",
+        "delay 1, push a, replay 400 b:300 c:500, restart, wait 980, pop = a c, dlq = b",
     ]);
 }
 

@@ -300,7 +300,7 @@ pub const ENGINE_QUEUE_TIMEOUT_MS: u64 = 1_500;
 /// Spooled messages replayed per batch.
 pub const SPOOL_READ_ENTRIES: usize = 2_000;
 
-/// The most recent spooled messages whose transaction ids and partitions a broker keeps in memory.
+/// The partitions with spooled messages that a broker keeps in memory.
 pub const SPOOL_INDEX_ENTRIES: usize = 100_000;
 
 /// Spool identities whose replay positions the database keeps. Lowering this is safe. After raising

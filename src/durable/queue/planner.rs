@@ -172,8 +172,8 @@ impl Planner<'_> {
         self.cache.queue(queue).options()
     }
 
-    /// Whether the queue deduplicates. One that does not exist yet will get its policy's window.
-    pub(super) fn deduplicates(&self, queue: QueueKey) -> bool {
+    /// The queue's deduplication window. One that does not exist yet will get its policy's.
+    pub(super) fn dedup_window_us(&self, queue: QueueKey) -> i64 {
         let cached = self.cache.queue(queue);
         let mut window_s = cached.options().dedup_window_s;
         if cached.row.is_none() {
@@ -181,7 +181,7 @@ impl Planner<'_> {
                 self.cache.policies.definition(cached.tenant, QueueClass::Durable, &cached.name);
             window_s = policy.durable.dedup_window_s.unwrap_or(window_s);
         }
-        window_s > 0
+        i64::from(window_s) * 1_000_000
     }
 
     /// The id of a group, if it is registered on the queue.

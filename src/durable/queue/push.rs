@@ -114,28 +114,32 @@ impl Planner<'_> {
         &mut self,
         keys: impl Iterator<Item = (PushKey<'k>, i64)>,
     ) -> Plan<Vec<ValidatedPush>> {
-        let mut first_index = HashMap::with_capacity(keys.size_hint().0);
+        let mut originals = HashMap::with_capacity(keys.size_hint().0);
         collect_all(keys.enumerate().map(|(index, (key, accepted_us))| {
             self.tenant = key.tenant;
             let partition = self.push_partition(key, accepted_us)?;
             let queue = partition.queue;
-            let window_us = i64::from(self.options(queue).dedup_window_s) * 1_000_000;
+            let window_us = self.dedup_window_us(queue);
             let age_max_us = match key.id_source {
                 IdSource::Client => window_us,
                 IdSource::Broker => 0,
                 IdSource::Spool => window_us.min(CLOCK_SKEW_MAX_US),
             };
+            let since_us = accepted_us - age_max_us;
             let mut duplicate = None;
             if age_max_us > 0 {
                 let extent = SearchExtent::DedupWindow;
-                let since_us = accepted_us - age_max_us;
                 let stored = self.find_message(partition, key.transaction_id, extent, since_us)?;
                 duplicate = stored.map(Duplicate::OfStored);
             }
             if age_max_us > 0 && duplicate.is_none() {
-                let first = *first_index.entry((partition.id, key.transaction_id)).or_insert(index);
-                let is_repeat = first != index && self.deduplicates(queue);
-                duplicate = is_repeat.then_some(Duplicate::InRequest(first));
+                let own = (index, accepted_us);
+                let original = originals.entry((partition.id, key.transaction_id)).or_insert(own);
+                // The messages of a spool replay can be further apart than the window.
+                if original.1 < since_us {
+                    *original = own;
+                }
+                duplicate = (*original != own).then_some(Duplicate::InRequest(original.0));
             }
             if self.options(queue).max_size > 0 {
                 self.require_backlog(queue)?;

@@ -4,12 +4,11 @@
 //! the replay position is committed together with the replayed messages, so a crash never stores an
 //! entry twice.
 //!
-//! `spooler` decides what to write and replay, and `dedup` recognizes repeated pushes. `log` manages
-//! the files, `file` finds them, and `format` and `entry` define their contents. `api` carries a
-//! replay to the leader, where `plan` stores it. `ledger` divides the space among tenants.
+//! `spooler` decides what to write and replay. `log` manages the files, `file` finds them, and
+//! `format` and `entry` define their contents. `api` carries a replay to the leader, where `plan`
+//! deduplicates and stores it. `ledger` divides the space among tenants.
 
 pub mod api;
-mod dedup;
 mod entry;
 mod file;
 mod format;

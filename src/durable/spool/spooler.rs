@@ -1,14 +1,13 @@
 //! Accepts pushes into the spool, the on-disk log of pushes that cannot be committed yet.
-//! Deduplicates and encrypts them, and tracks how far they have been replayed into PostgreSQL.
+//! Encrypts them, and tracks how far they have been replayed into PostgreSQL. Only the replay
+//! deduplicates, because a queue's window cannot be read during an outage.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hashbrown::HashMap;
 use uuid::Uuid;
 
-use super::dedup::{DedupKey, RecentIds};
 use super::file::measure;
 use super::log::{LOCK_TIMEOUT_MS, Spool, SpoolError};
 use crate::clock::broker_now_us;
@@ -25,8 +24,7 @@ pub struct SpoolConfig {
     pub dir: PathBuf,
     /// Limit on the total size of the spool files.
     pub bytes_max: u64,
-    /// How many of the most recent messages are remembered, for deduplication and for the order of
-    /// their partitions. Memory use is proportional to it.
+    /// How many partitions are tracked, to keep their order. Memory use is proportional to it.
     pub index_entries: usize,
     /// Limits each tenant to a share of `bytes_max`.
     pub has_tenancy: bool,
@@ -86,7 +84,6 @@ pub(crate) struct Spooler {
     spool: Option<Spool>,
     /// The result of [`Self::size`] until the spool is open.
     unopened_size: (u64, u64),
-    recent_ids: RecentIds,
     partitions: Arc<SpooledPartitions>,
     /// Suppresses repeated log lines.
     last_error: Option<String>,
@@ -101,7 +98,6 @@ impl Spooler {
     ) -> Spooler {
         Spooler {
             unopened_size: measure(&config.dir),
-            recent_ids: RecentIds::new(config.index_entries),
             config,
             cipher,
             spool: None,
@@ -159,20 +155,14 @@ impl Spooler {
             spool.enable_shares();
         }
         self.partitions.set_loading(true);
-        self.clear_index();
+        self.partitions.clear();
         spool.scan(|ordinal, entry| self.index(&entry, ordinal))?;
         Ok(spool)
     }
 
     fn index(&mut self, entry: &SpoolEntry, ordinal: u64) {
-        self.recent_ids.insert(entry, ordinal);
         let partition = partition_hash(entry.tenant, &entry.queue, &entry.partition);
         self.partitions.add(partition, ordinal, self.config.index_entries);
-    }
-
-    fn clear_index(&mut self) {
-        self.recent_ids = RecentIds::new(self.config.index_entries);
-        self.partitions.clear();
     }
 
     /// Whether there may be entries to replay. Also true while the position is unknown.
@@ -206,14 +196,14 @@ impl Spooler {
         let removed = spool.set_position(position);
         self.partitions.set_replayed(spool.replayed());
         if spool.is_empty() {
-            self.clear_index();
+            self.partitions.clear();
         }
         Ok(removed?)
     }
 
     /// Spools the requests with a single fsync and returns one result for each.
     pub(crate) fn accept(&mut self, pushes: &[PushToSpool]) -> Vec<Result<Reply, String>> {
-        // Opening loads the keys needed for deduplication.
+        // Otherwise `write` would wait for the spool's lock once for each push.
         if let Err(err) = self.open() {
             return pushes.iter().map(|_| Err(err.to_string())).collect();
         }
@@ -222,20 +212,17 @@ impl Spooler {
 
     fn write(&mut self, pushes: &[&PushToSpool]) -> Vec<Result<Reply, String>> {
         let now_us = broker_now_us();
-        let mut unwritten = HashMap::new();
-        let prepared: Vec<(Vec<SpoolEntry>, Reply)> =
-            pushes.iter().map(|push| self.entries_of(push, now_us, &mut unwritten)).collect();
-        let all: Vec<SpoolEntry> =
-            prepared.iter().flat_map(|(entries, _)| entries.clone()).collect();
-        match self.append(&all) {
-            Ok(()) => prepared.into_iter().map(|(_, reply)| Ok(reply)).collect(),
+        let entries = pushes
+            .iter()
+            .flat_map(|push| push.items.iter().map(|item| entry_of(push, item, now_us)));
+        match self.append(&Vec::from_iter(entries)) {
+            Ok(()) => pushes.iter().map(|push| Ok(reply_to(push, now_us))).collect(),
             Err(SpoolError::ShareFull { tenant })
                 if pushes.iter().any(|push| push.tenant != tenant) =>
             {
                 self.write_apart(pushes, tenant)
             }
-            // Retry one by one: some may fit, and a duplicate of a rejected push is no longer a
-            // duplicate.
+            // Retry one by one, because some may fit.
             Err(_) if pushes.len() > 1 => {
                 pushes.chunks(1).flat_map(|push| self.write(push)).collect()
             }
@@ -275,41 +262,6 @@ impl Spooler {
             self.index(entry, ordinal);
         }
         Ok(())
-    }
-
-    /// Returns a request's new entries and its reply. `unwritten` has the keys of earlier messages
-    /// in the same write.
-    fn entries_of(
-        &self,
-        push: &PushToSpool,
-        now_us: i64,
-        unwritten: &mut HashMap<DedupKey, Uuid>,
-    ) -> (Vec<SpoolEntry>, Reply) {
-        let mut entries = Vec::new();
-        let mut outcomes = Vec::with_capacity(push.items.len());
-        let replayed = self.spool.as_ref().map_or(0, Spool::replayed);
-        for item in &push.items {
-            let entry = entry_of(push, item, now_us);
-            let key = self.recent_ids.key_of(&entry);
-            let spooled = self.recent_ids.get(&key, replayed);
-            let pending = spooled.or_else(|| unwritten.get(&key).copied());
-            outcomes.push(PushOutcome {
-                warnings: item.warnings,
-                queue: Arc::from(&*item.queue),
-                message_id: pending.unwrap_or(item.message_id),
-                transaction_id: item.transaction_id.clone(),
-                expires_us: QueueTtl::default().deadline_us(now_us, item.ttl_ms),
-                status: match pending {
-                    Some(_) => PushStatus::BufferedDuplicate,
-                    None => PushStatus::Buffered,
-                },
-            });
-            if pending.is_none() {
-                unwritten.insert(key, item.message_id);
-                entries.push(entry);
-            }
-        }
-        (entries, Reply::Pushed(outcomes))
     }
 
     /// Reads up to `count` entries of about `bytes` in total, and the position change to commit
@@ -379,6 +331,18 @@ fn entry_of(push: &PushToSpool, item: &PushItem, now_us: i64) -> SpoolEntry {
     }
 }
 
+fn reply_to(push: &PushToSpool, now_us: i64) -> Reply {
+    let outcomes = push.items.iter().map(|item| PushOutcome {
+        warnings: item.warnings,
+        queue: Arc::from(&*item.queue),
+        message_id: item.message_id,
+        transaction_id: item.transaction_id.clone(),
+        expires_us: QueueTtl::default().deadline_us(now_us, item.ttl_ms),
+        status: PushStatus::Buffered,
+    });
+    Reply::Pushed(outcomes.collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -419,15 +383,8 @@ mod tests {
         }
     }
 
-    /// A push that is not a duplicate of those with another number.
-    fn distinct_push(number: usize) -> PushToSpool {
-        let mut push = push(number);
-        push.items[0].transaction_id = number.to_string().into();
-        push
-    }
-
     #[test]
-    fn duplicate_of_rejected_push_is_spooled() {
+    fn push_that_fits_is_spooled_beside_one_that_does_not() {
         let dir = TempDir::new();
         let mut spooler = spooler(&dir);
         let accepted = spooler.accept(&[push(2 << 20), push(10)]);
@@ -446,10 +403,9 @@ mod tests {
         let config = SpoolConfig { has_tenancy: true, ..spooler(&dir).config };
         let start = || Spooler::new(config.clone(), PayloadCipher::default(), Arc::default());
         let accept = |spooler: &mut Spooler, tenants: &[u128]| {
-            let pushes = Vec::from_iter(tenants.iter().map(|&tenant| {
-                let mut push = PushToSpool { tenant: TenantId::from_u128(tenant), ..push(200_000) };
-                push.items[0].transaction_id = Uuid::new_v4().to_string().into();
-                push
+            let pushes = Vec::from_iter(tenants.iter().map(|&tenant| PushToSpool {
+                tenant: TenantId::from_u128(tenant),
+                ..push(200_000)
             }));
             Vec::from_iter(spooler.accept(&pushes).iter().map(Result::is_ok))
         };
@@ -486,7 +442,7 @@ mod tests {
     fn each_start_writes_under_a_new_identity() {
         let dir = TempDir::new();
         for id in [10, 11] {
-            assert!(spooler(&dir).accept(&[distinct_push(id)])[0].is_ok());
+            assert!(spooler(&dir).accept(&[push(id)])[0].is_ok());
         }
         let mut broker = spooler(&dir);
         let first = broker.next_step(1, usize::MAX).unwrap().spool_id;
@@ -503,22 +459,6 @@ mod tests {
             panic!("the push was rejected");
         };
         outcomes[0].status
-    }
-
-    #[test]
-    fn only_recent_pending_ids_are_duplicates() {
-        let dir = TempDir::new();
-        let count = 3 * INDEX_ENTRIES;
-        spooler(&dir).accept(&Vec::from_iter((1..=count).map(distinct_push)));
-        let mut broker = spooler(&dir);
-        for id in count - INDEX_ENTRIES + 1..=count {
-            assert_eq!(status_of(&mut broker, distinct_push(id)), PushStatus::BufferedDuplicate);
-        }
-        assert_eq!(status_of(&mut broker, distinct_push(1)), PushStatus::Buffered);
-        broker.set_position(count as u64 - 1).unwrap();
-        assert_eq!(status_of(&mut broker, distinct_push(count)), PushStatus::BufferedDuplicate);
-        assert_eq!(status_of(&mut broker, distinct_push(count - 1)), PushStatus::Buffered);
-        assert_eq!(broker.size().0, 3);
     }
 
     #[test]
@@ -548,7 +488,7 @@ mod tests {
             let dir = TempDir::new();
             let mut broker = spooler(&dir);
             for id in 10..16 {
-                assert!(broker.accept(&[distinct_push(id)])[0].is_ok());
+                assert!(broker.accept(&[push(id)])[0].is_ok());
             }
             // Damages the second and third entries, and the last.
             let path = list(&dir, "spool").unwrap().remove(0);
@@ -595,7 +535,7 @@ mod tests {
         let dir = TempDir::new();
         let mut broker = spooler(&dir);
         assert!(broker.accept(&[push(10)])[0].is_ok());
-        assert!(broker.accept(&[distinct_push(11)])[0].is_ok());
+        assert!(broker.accept(&[push(11)])[0].is_ok());
         drop(broker);
         let mut broker = spooler(&dir);
         assert_eq!(broker.size().0, 2);

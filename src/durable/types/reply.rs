@@ -74,8 +74,6 @@ pub(crate) enum PushStatus {
     Duplicate { offset: i64 },
     /// Written to the disk spool, to be committed later.
     Buffered,
-    /// Dropped as a duplicate of a message in the spool.
-    BufferedDuplicate,
 }
 
 /// The messages delivered by one pop.

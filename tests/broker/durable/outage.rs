@@ -126,11 +126,11 @@ fn spooled_pushes_are_replayed_in_order() {
         assert_eq!(status, "buffered");
         expected.push((id.to_owned(), message_id));
     }
-    let (status, message_id) = env.push("c");
-    assert_eq!((&*status, &message_id), ("duplicate", &expected[2].1));
+    // The replay drops this retry.
+    assert_eq!(env.push("c").0, "buffered");
     let mut client = env.broker.plain_client();
     let counts = client.get("/api/v1/status/buffers").expect(200);
-    assert_eq!((&counts["pending"], &counts["dbHealthy"]), (&json!(3), &json!(false)));
+    assert_eq!((&counts["pending"], &counts["dbHealthy"]), (&json!(4), &json!(false)));
     let pop = client.get(&format!("/api/v1/pop/queue/{}", env.queue));
     assert_eq!((pop.status, pop.header("retry-after")), (503, Some("1")));
     let transaction = json!({"operations": [{"type": "push", "queue": env.queue, "payload": 1}]});

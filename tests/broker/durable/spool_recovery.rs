@@ -167,8 +167,8 @@ fn large_spool_is_counted_at_once_and_loaded_in_bounded_memory() {
         || broker.plain_client().get("/api/v1/status/buffers").expect(200)["pending"].take();
     assert_eq!(pending(), ids.len());
     lock.unlock().unwrap();
-    assert_eq!(push(&broker, &ids[..1]), "duplicate");
-    assert_eq!(pending(), ids.len());
+    assert_eq!(push(&broker, &ids[..1]), "buffered");
+    assert_eq!(pending(), ids.len() + 1);
     let growth_bytes = broker.peak_resident_bytes().saturating_sub(idle_bytes);
     assert!(growth_bytes < 24 << 20, "{growth_bytes} bytes");
 }

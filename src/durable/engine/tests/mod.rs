@@ -8,6 +8,7 @@ mod discovery;
 mod expiry;
 mod failures;
 mod leases;
+mod outage;
 mod simulation;
 mod spool;
 mod state;

@@ -229,7 +229,6 @@ pub(crate) fn put_pushed(out: &mut BytesMut, index: usize, outcome: &PushOutcome
         PushStatus::Queued { offset } => (",\"status\":\"queued\"", Some(offset)),
         PushStatus::Duplicate { offset } => (",\"status\":\"duplicate\"", Some(offset)),
         PushStatus::Buffered => (",\"status\":\"buffered\"", None),
-        PushStatus::BufferedDuplicate => (",\"status\":\"duplicate\"", None),
     };
     put(out, status);
     if let Some(offset) = offset {

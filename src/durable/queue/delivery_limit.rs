@@ -2,7 +2,8 @@
 //!
 //! An expired lease does not show which of its messages stopped the worker. They are therefore
 //! delivered again one at a time, and only a message that was leased alone is dead-lettered. An
-//! ack that fails a single message does show it, so only that one is delivered alone.
+//! ack that fails a single message does show it, so only that one is delivered alone. If that was
+//! its last delivery, `settle` dead-letters it at once.
 //!
 //! Without `maxDeliveries`, only the limit of [`crashes`] applies.
 //!

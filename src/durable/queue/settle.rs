@@ -160,14 +160,10 @@ pub(crate) fn settle(
     }
     if !failed.is_empty() {
         release(&mut settled.state);
-        dead_letter(
-            &mut settled,
-            &failed,
-            |offset| if offset == before.committed { before.retries } else { 0 },
-            DeadLetterReason::Rejected,
-            options,
-            items,
-        );
+        if options.keeps_dead_letters() {
+            let retries_of = |offset| if offset == before.committed { before.retries } else { 0 };
+            dead_letter(&mut settled, &failed, retries_of, DeadLetterReason::Rejected, items);
+        }
     }
     if let Some(failure) = failure {
         fail(&mut settled, failure, options, now_us, items);
@@ -187,18 +183,13 @@ fn error_of(items: &[AckItem<'_>], offset: i64) -> Option<Box<str>> {
     Some(error?.chars().take(ERROR_CHARS_MAX).collect())
 }
 
-/// Dead-letters `offsets`, if the queue keeps dead letters.
 fn dead_letter(
     settled: &mut Settled,
     offsets: &BTreeSet<i64>,
     retries_of: impl Fn(i64) -> i32,
     reason: DeadLetterReason,
-    options: &QueueOptions,
     items: &[AckItem<'_>],
 ) {
-    if !options.keeps_dead_letters() {
-        return;
-    }
     // A dead letter stores its own error, or else the first in the request.
     let errors = items.iter().filter_map(|item| Some((item.offset, item.error?)));
     let fallback = errors.clone().next().map_or("Retries exhausted", |(_, error)| error);
@@ -215,7 +206,8 @@ fn dead_letter(
     }
 }
 
-/// Ends the lease. `Failed` also charges a retry, or dead-letters the message if none is left.
+/// Ends the lease. `Failed` also charges a retry, or dead-letters the message if it has no retry or
+/// no delivery left.
 fn fail(
     settled: &mut Settled,
     (offset, status): (i64, AckStatus),
@@ -230,7 +222,8 @@ fn fail(
     }
     let mut own_items = items.iter().filter(|item| item.offset == Some(offset));
     let limit = options.retry_limit_or(own_items.find_map(|item| item.default_retry_limit));
-    if i64::from(state.retries) < i64::from(limit) {
+    let has_retries = i64::from(state.retries) < i64::from(limit);
+    if has_retries && !is_last_delivery(state, offset, options, items) {
         let delay_ms = options.retry_delay_ms.unwrap_or(backoff_ms(state.retries));
         state.retries += 1;
         if delay_ms > 0 {
@@ -241,14 +234,26 @@ fn fail(
     let retries = state.retries;
     advance(state, offset + 1, now_us);
     settled.is_exhausted = true;
-    dead_letter(
-        settled,
-        &BTreeSet::from([offset]),
-        |_| retries,
-        DeadLetterReason::DeliveryLimit,
-        options,
-        items,
-    );
+    // `maxDeliveries` always leaves a dead letter, as it does after an expired lease.
+    if has_retries || options.keeps_dead_letters() {
+        let offsets = BTreeSet::from([offset]);
+        dead_letter(settled, &offsets, |_| retries, DeadLetterReason::DeliveryLimit, items);
+    }
+}
+
+/// Whether a failed message has reached `maxDeliveries`. It must be the only one that failed, and
+/// no delivered message may precede it, because that one would be settled too.
+fn is_last_delivery(
+    state: &CursorState,
+    offset: i64,
+    options: &QueueOptions,
+    items: &[AckItem<'_>],
+) -> bool {
+    let mut failures = items.iter().filter(|item| item.status == AckStatus::Failed);
+    // `attempts` is 0 for a message that follows completed ones in its batch.
+    (1..=state.attempts.max(1).unsigned_abs()).contains(&options.max_deliveries)
+        && (offset == state.committed || offset < state.isolated_end)
+        && failures.all(|item| item.offset == Some(offset))
 }
 
 /// The pause before a retry that follows `retries` others: none, then 1 s, and then 1.4 times the last.

@@ -243,3 +243,49 @@ fn batch_is_split_only_for_its_last_delivery() {
         assert_eq!(sizes, expected);
     }
 }
+
+fn failure_of(message: &Message) -> Ack {
+    Ack { status: AckStatus::Failed, error: Some("own error".into()), ..message.ack() }
+}
+
+#[test]
+fn failure_of_the_last_delivery_is_dead_lettered_at_once() {
+    for (max_deliveries, keeps_dead_letters) in [(1, true), (3, true), (3, false)] {
+        warm_and_cold(|engine| {
+            engine.configure(|options| {
+                options.max_deliveries = Set(max_deliveries);
+                options.retry_delay_ms = Set(1_000);
+                options.dead_letter_queue = Set(keeps_dead_letters);
+                options.dead_letter_after_retries = Set(keeps_dead_letters);
+            });
+            engine.push("a b c");
+            for delivery in 1..=max_deliveries {
+                engine.advance(1_000);
+                let batch = engine.pop(pop("q"));
+                if delivery == 1 {
+                    engine.ack(batch[0].ack());
+                }
+                let bad = batch.iter().find(|message| **message == "b").unwrap();
+                assert_eq!(engine.ack(failure_of(bad)).dead_lettered, delivery == max_deliveries);
+            }
+            assert_eq!(engine.pop(pop("q")), ["c"], "no retry delay follows");
+            let letters = engine.store.dead_letters.values();
+            let letters = Vec::from_iter(letters.map(|row| (&*row.transaction_id, &*row.error)));
+            assert_eq!(letters, [("b", "own error")]);
+        });
+    }
+}
+
+#[test]
+fn failure_at_the_delivery_limit_blames_no_other_message() {
+    // A failure of the whole batch, and one behind a message that is still unsettled.
+    for failed in [0..3, 1..2] {
+        let mut engine = Harness::new(AMPLE_BYTES);
+        engine.configure(|options| options.max_deliveries = Set(1));
+        engine.push("a b c");
+        let batch = engine.pop(pop("q"));
+        engine.call(Command::Ack(batch[failed].iter().map(failure_of).collect())).unwrap();
+        assert_eq!(engine.pop(pop("q")), ["a"]);
+        assert!(engine.store.dead_letters.is_empty());
+    }
+}

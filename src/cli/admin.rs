@@ -151,11 +151,21 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
         }
     };
     let progress = output::progress("{spinner} {human_pos} dead letters", 0);
+    let verb = if counter == "replayed" { "Replayed" } else { "Deleted" };
+    let summary = |total| format!("{verb} {} of {queue}", output::count(total, "dead letter"));
     // Process only the dead letters that exist now. Otherwise, messages that fail again would be
     // replayed forever.
     if let Some(to) = dead_letters_end(client, &queue)? {
         loop {
-            let response: Value = client.call(method, path, json!({"queue": queue, "to": to}))?;
+            let response = client.call::<Value>(method, path, json!({"queue": queue, "to": to}));
+            // A replay ends this way when its queue is full.
+            if let Err(CliError::Unavailable(cause)) = &response {
+                let listing = format!("dlq?limit=1&queue={}&to={to}", escape(&queue));
+                let left = json::at(&client.get::<Json>(&listing)?, "/total").to_string();
+                let done = summary(progress.position());
+                return Err(CliError::Unavailable(format!("{done}, with {left} left: {cause}")));
+            }
+            let response = response?;
             progress.inc(response[counter].as_u64().unwrap_or(0));
             if response["more"] != true || response[counter] == 0 {
                 break;
@@ -164,9 +174,7 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
     }
     let total = progress.position();
     drop(progress);
-    let verb = if counter == "replayed" { "Replayed" } else { "Deleted" };
-    let sentence = format!("{verb} {} of {queue}.", output::count(total, "dead letter"));
-    output::result(&client.options, &json!({counter: total}), &sentence)
+    output::result(&client.options, &json!({counter: total}), &format!("{}.", summary(total)))
 }
 
 /// Returns the time 1 ms after the queue's newest dead letter failed, or `None` if it has none.

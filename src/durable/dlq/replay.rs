@@ -6,8 +6,10 @@
 
 use std::sync::Arc;
 
+use hashbrown::HashMap;
+
 use crate::admin::Scope;
-use crate::queue::planner::{Plan, Planner};
+use crate::queue::planner::{Blocked, Plan, Planner, collect_all};
 use crate::queue::push::{IdSource, PushKey};
 use crate::queue::task::{StepOutcome, Task, TaskKind};
 use crate::storage::StoredDeadLetter;
@@ -19,11 +21,11 @@ use crate::types::{
 use queen_types::RequestError;
 
 impl Planner<'_> {
-    /// Skips unreadable dead letters, unless all are unreadable. Replays nothing if any destination
-    /// would exceed its `maxSize`.
+    /// Skips unreadable dead letters, unless all are unreadable. A bulk replay moves what fits
+    /// within `maxSize`, also with `dropOldest`, where its next request would evict those messages.
     pub(crate) fn replay_dead_letters(
         &mut self,
-        replay: &Replay,
+        replay: &mut Replay,
         cancellation: Arc<Cancellation>,
     ) -> Plan<Result<ReplayOutcome, RequestError>> {
         let Some(page) = self.scratch.dead_letters.clone() else {
@@ -49,6 +51,20 @@ impl Planner<'_> {
         if readable.is_empty() && !errors.is_empty() {
             return Ok(Err(errors.swap_remove(0)));
         }
+        let mut more = page.more;
+        if let Replay::Matching(filter) = replay {
+            let (count, full_before) = (readable.len(), filter.except_queues.len());
+            self.keep_what_fits(&mut readable, &mut filter.except_queues)?;
+            // A full queue's dead letters can hide those of others, so read the page without them.
+            if page.more && filter.except_queues.len() > full_before {
+                self.scratch.dead_letters = None;
+                return Err(Blocked);
+            }
+            if let Some(name) = filter.except_queues.first().filter(|_| readable.is_empty()) {
+                return self.queue(name).map(|queue| Err(self.queue_full(queue)));
+            }
+            more |= readable.len() < count || full_before > 0;
+        }
         let repeated: usize = readable.iter().map(|(entry, _)| entry.duplicate_ids.len()).sum();
         Ok(self.move_dead_letters(readable)?.map(|mut moved| match replay {
             Replay::Newest(address) => moved
@@ -63,10 +79,35 @@ impl Planner<'_> {
                     moved: moved.len() as u64 - duplicates,
                     duplicates: duplicates + repeated as u64,
                     unreadable: errors.len() as u64,
-                    more: page.more,
+                    more,
                 })
             }
         }))
+    }
+
+    /// Keeps the first entries that fit in each queue, and adds the queues that take none to `full`.
+    fn keep_what_fits(
+        &mut self,
+        entries: &mut Vec<(StoredDeadLetter, Record)>,
+        full: &mut Vec<Box<str>>,
+    ) -> Plan<()> {
+        let queues = collect_all(entries.iter().map(|(entry, _)| self.queue(&entry.queue)))?;
+        let mut counts = HashMap::new();
+        for (key, (entry, record)) in queues.into_iter().zip(std::mem::take(entries)) {
+            let count = counts.entry(key).or_insert(0);
+            *count += 1;
+            let limit = self.options(key).max_size as i64;
+            if limit > 0 && *count == 1 {
+                self.require_backlog(key)?;
+                self.expire_due(key)?;
+            }
+            if limit == 0 || self.cache.queue(key).backlog <= Some(limit - *count) {
+                entries.push((entry, record));
+            } else if *count == 1 {
+                full.push(entry.queue);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the plaintext record. Its ciphertext is bound to the original partition and offset.

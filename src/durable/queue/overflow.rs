@@ -21,7 +21,7 @@ const STEP_PARTITIONS: usize = 256;
 impl Planner<'_> {
     /// Expires the queue's due messages now, by running its checks without waiting for the expiry
     /// scan. The expiry scan deletes the checks later.
-    pub(super) fn expire_due(&mut self, queue: QueueKey) -> Plan<()> {
+    pub(crate) fn expire_due(&mut self, queue: QueueKey) -> Plan<()> {
         if !self.options(queue).uses_ttl() {
             return Ok(());
         }

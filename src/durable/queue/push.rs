@@ -229,14 +229,17 @@ impl Planner<'_> {
     fn max_size_error(&self, key: QueueKey, requested: u64) -> Option<RequestError> {
         let cached = self.cache.queue(key);
         let backlog = cached.backlog.expect("validation counted it").max(0) as u64;
-        let queue = cached.name.clone();
-        let option = "maxSize";
         let limit = cached.options().max_size;
         if requested > limit {
-            return Some(RequestError::PushTooLarge { queue, option, limit, requested });
+            let queue = cached.name.clone();
+            return Some(RequestError::PushTooLarge { queue, option: "maxSize", limit, requested });
         }
-        (backlog + requested > limit && !cached.options().drop_oldest)
-            .then_some(RequestError::QueueFull { queue, option, limit, backlog: None })
+        (backlog + requested > limit && !cached.options().drop_oldest).then(|| self.queue_full(key))
+    }
+
+    pub(crate) fn queue_full(&self, key: QueueKey) -> RequestError {
+        let (queue, limit) = (self.cache.queue(key).name.clone(), self.options(key).max_size);
+        RequestError::QueueFull { queue, option: "maxSize", limit, backlog: None }
     }
 
     pub(crate) fn apply_pushes<'i>(

@@ -83,7 +83,8 @@ pub(crate) fn matching_dead_letters(
     };
     let ids_max = DLQ_BULK_ROWS_MAX as usize + 1;
     let mut ids = Vec::new();
-    let queues = read(include_str!("sql/load/dead_letter_queues.sql"), &[&tenant, &filter.queue])?;
+    let params: Params<'_> = &[&tenant, &filter.queue, &filter.except_queues];
+    let queues = read(include_str!("sql/load/dead_letter_queues.sql"), params)?;
     for queue_id in queues[0].try_get::<_, Vec<i64>>(0)? {
         let mut after_id = 0_i64;
         loop {

@@ -16,8 +16,8 @@ pub enum Replay {
         queue: Option<Box<str>>,
         partition: Option<Box<str>>,
     },
-    /// The first matching dead letters that fit in one commit, to their original partitions. A
-    /// message with several matching dead letters is appended once.
+    /// The first matching dead letters that fit in one commit and in their queues, to their original
+    /// partitions. A message with several matching dead letters is appended once.
     Matching(DeadLetterFilter),
 }
 
@@ -42,6 +42,8 @@ pub struct DeadLetterFilter {
     pub from_us: Option<i64>,
     /// Latest failure time, inclusive, in Unix microseconds.
     pub last_us: Option<i64>,
+    /// Queues to leave out. A replay adds those that it finds full.
+    pub except_queues: Vec<Box<str>>,
 }
 
 /// The result of a [`Replay`].
@@ -78,7 +80,7 @@ pub struct BulkReplay {
     pub(crate) duplicates: u64,
     /// Left in the DLQ because they are corrupt or cannot be decrypted.
     pub(crate) unreadable: u64,
-    /// More dead letters match than fit in one request.
+    /// More dead letters match than fit in one request, or in their queues.
     pub(crate) more: bool,
 }
 

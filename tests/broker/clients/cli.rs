@@ -89,6 +89,20 @@ fn dead_letter(broker: &Broker, queue: &str, payload: &str) {
 }
 
 #[test]
+fn replay_into_a_full_queue_says_what_is_left() {
+    let database = Database::create();
+    let broker = on_database(&database).start();
+    let shell = Shell::at(&broker);
+    (0..3).for_each(|_| dead_letter(&broker, "q", "1"));
+    shell.run(&[
+        ("queue configure q maxSize=2", 0, ""),
+        ("dlq replay q", 5, r#"Replayed 2 dead letters of q, with 1 left: queue "q" is full"#),
+        ("pop q -n 2", 0, "1\n1\n"),
+        ("dlq replay q", 0, "Replayed 1 dead letter of q."),
+    ]);
+}
+
+#[test]
 fn messages_round_trip_in_both_classes() {
     let database = Database::create();
     let broker = on_database(&database).start();

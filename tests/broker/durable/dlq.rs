@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use crate::durable::fixture::{Queue, WAIT_TIMEOUT, address};
 use crate::support::{encode, eventually_within};
+use crate::tenant::{OMITTED, Tenant, assert_fields, column, numbered, push};
 
 /// Creates a queue in which group `g` has dead-lettered these messages.
 fn queue_with_dead_letters(numbers: &[u64]) -> (Queue, Vec<Value>) {
@@ -204,4 +205,56 @@ fn bulk_replay_appends_each_message_once() {
         let numbers = Vec::from_iter(messages.iter().map(|message| message["data"].clone()));
         assert_eq!(numbers, Vec::from_iter(0..340));
     }
+}
+
+/// Gives a queue `count` dead letters, and then the options.
+fn fill_with_dead_letters(tenant: &Tenant, queue: &str, count: usize, options: Value) {
+    let item = |id: &str| json!({"queue": queue, "payload": id, "transactionId": id});
+    tenant.post("push", json!({"items": numbered(count, item)})).expect(201);
+    let messages = tenant.pop(queue, "batch=10000");
+    let acks = messages.as_array().unwrap().iter().map(|message| {
+        let (id, partition_id) = (&message["transactionId"], &message["partitionId"]);
+        json!({"transactionId": id, "partitionId": partition_id, "status": "dlq"})
+    });
+    tenant.post("ack/batch", json!({"acknowledgments": Value::from_iter(acks)})).expect(200);
+    tenant.post("configure", json!({"queue": queue, "options": options})).expect(200);
+}
+
+#[track_caller]
+fn assert_nothing_fits(tenant: &Tenant, filter: &Value) {
+    let response = tenant.post("dlq/replay", filter).expect(429);
+    assert_fields(&response, json!({"code": "queue_full", "permanent": OMITTED}));
+}
+
+#[test]
+fn bulk_replay_moves_what_fits_and_evicts_nothing() {
+    for overflow in ["reject", "dropOldest"] {
+        let tenant = Tenant::new();
+        fill_with_dead_letters(&tenant, "q", 6, json!({"maxSize": 5, "overflow": overflow}));
+        let filter = json!({"queue": "q"});
+        let replay = || tenant.post("dlq/replay", &filter).expect(200);
+        let consume = || column(&tenant.pop("q", "autoAck=true&batch=10"), "data");
+        assert_fields(&replay(), json!({"replayed": 5, "more": true}));
+        assert_nothing_fits(&tenant, &filter);
+        assert_eq!(consume(), ["k00000", "k00001", "k00002", "k00003", "k00004"]);
+        assert_fields(&replay(), json!({"replayed": 1, "more": false}));
+        assert_eq!(consume(), ["k00005"]);
+    }
+}
+
+#[test]
+fn full_queue_does_not_block_the_replay_of_others() {
+    let tenant = Tenant::new();
+    // The oldest dead letters fill more than a page.
+    fill_with_dead_letters(&tenant, "large", 1_100, json!({"maxSize": 1}));
+    fill_with_dead_letters(&tenant, "small", 2, json!({"maxSize": 1}));
+    fill_with_dead_letters(&tenant, "unlimited", 3, json!({}));
+    for queue in ["large", "small"] {
+        tenant.post("push", push(queue, "fills it")).expect(201);
+    }
+    let all = json!({"all": true});
+    let response = tenant.post("dlq/replay", &all).expect(200);
+    assert_fields(&response, json!({"replayed": 3, "more": true}));
+    assert_nothing_fits(&tenant, &all);
+    assert_eq!(tenant.get("dlq?limit=1")["total"], 1_102);
 }

@@ -54,6 +54,7 @@ impl<Flag> FilterParams<Flag> {
             partition: validate::optional_name("partition", self.partition)?,
             from_us: time("from", self.from)?,
             last_us: time("to", self.to)?.map(|to_us| to_us - 1),
+            except_queues: Vec::new(),
         };
         if let (Some(from_us), Some(last_us)) = (filter.from_us, filter.last_us)
             && from_us > last_us + 1
@@ -87,6 +88,7 @@ mod tests {
             from_us: Some(0),
             // `to` is exclusive, as in the listing.
             last_us: Some(999_999),
+            except_queues: Vec::new(),
         };
         let query =
             "queue=q&consumerGroup=g%2F1&partition=p&from=1970-01-01&to=1970-01-01T00:00:01Z";

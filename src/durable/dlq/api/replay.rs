@@ -137,7 +137,10 @@ pub const MATCHING: Doc = Doc::new(Tag::DeadLetters, "Replay dead letters")
          examines only the tenant's queues and dead letters, 4,096 dead letters per statement, and \
          stops when the client leaves.",
     )
-    .note("Handles 1,000 matches, oldest first in each queue. Repeat while `more` is true.")
+    .note(
+        "Handles 1,000 matches, oldest first in each queue, as far as they fit within its \
+         `maxSize`. Repeat while `more` is true. If none fits, the response is 429 `queue_full`.",
+    )
     .body::<filter::FilterParams<bool>>()
     .returns::<BulkReplayResponse>();
 pub const BY_ID: Doc = Doc::new(Tag::DeadLetters, "Replay a dead letter")

@@ -247,8 +247,10 @@ fn concurrent_replays_move_dead_letters_once_and_in_order() {
     warm_and_cold(|engine| {
         engine.dead_letter("1 2 3");
         engine.advance(5_000);
-        engine.configure(|options| options.max_size = Set(2));
+        engine.configure(|options| options.max_size = Set(1));
+        engine.push("fills-it");
         assert!(engine.call(replay_all()).is_err());
+        engine.pop(auto_ack(pop("q")));
         engine.configure(|options| options.max_size = Set(0));
         let waiting = engine.park(pop("q"));
         engine.submit(replay_all());
@@ -257,7 +259,7 @@ fn concurrent_replays_move_dead_letters_once_and_in_order() {
         assert_eq!(replayed, ["1", "2", "3"]);
         assert_eq!(replayed[0].record.transaction_id, "dlq:1");
         assert_eq!(replayed[0].record.created_us, engine.now_us);
-        assert_eq!(engine.push("4"), [queued(6)]);
+        assert_eq!(engine.push("4"), [queued(7)]);
     });
 }
 

@@ -8,7 +8,6 @@ import { Backoff, within } from "./timers.js";
 import { TokenSource } from "./tokens.js";
 
 const CLOSE_STEP_TIMEOUT_MS = 3000;
-const RENEWAL_WAIT_MS = 1000;
 // The limit for opening a session starts short, so that the next broker is tried soon.
 const CONNECT_TIMEOUT_MIN_MS = 2000;
 const CONNECT_TIMEOUT_MAX_MS = 32_000;
@@ -177,7 +176,7 @@ export class Connection {
   async #connect() {
     await this.#backoff.wait();
     // The previous token may still be valid, so a slow or failed callback must not prevent its use.
-    if (this.#settings.token) await within(RENEWAL_WAIT_MS, this.#renewIfDue());
+    if (this.#settings.token) this.#renewIfDue();
     else if (this.#tokens && !this.#isClosed) await this.#tokens.refresh();
     if (!this.#settings.token && this.#tokens?.error) return this.#onAttemptFailed(this.#tokens.error);
     const detached = [];

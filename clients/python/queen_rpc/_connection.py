@@ -117,7 +117,7 @@ class Connection:
     async def run(self):
         """Opens sessions. `close` cancels this task, and so does the end of `asyncio.run`."""
         backoff = Backoff()
-        renewing = self.tokens and self.loop.create_task(self.tokens.keep_fresh(self.needs_token))
+        renewing = self.tokens and self.loop.create_task(self.tokens.keep_fresh(lambda: self.settings.token))
         with suppress(asyncio.CancelledError):
             while not self.closed_error:
                 await self.is_session_needed.wait()
@@ -134,9 +134,6 @@ class Connection:
             session.abort("the client is closed")
         if self.http.pool:
             await self.http.pool.close()
-
-    def needs_token(self):
-        return self.http.pool or any(session.is_open for session in self.sessions)
 
     async def try_each_broker(self):
         mismatch, opened = None, []
@@ -176,11 +173,10 @@ class Connection:
 
     async def open_session(self, timeout):
         """Returns a session or an error: the broker's rejection of `connect`, or "unavailable"."""
-        if self.tokens:
-            # The previous token may still be valid, so a slow or failed function must not prevent its use.
-            renewal = self.loop.create_task(self.tokens.refresh())
-            await asyncio.wait([renewal], timeout=RENEWAL_WAIT_S if self.settings.token else None)
-            if self.tokens.error and not self.settings.token:
+        # The previous token may still be valid, so a slow or failed function must not prevent its use.
+        if self.tokens and not self.settings.token:
+            await self.tokens.refresh()
+            if self.tokens.error:
                 return None, self.tokens.error
         session = Session(self, self.urls[0])
         self.sessions = [old for old in self.sessions if not old.is_closed] + [session]

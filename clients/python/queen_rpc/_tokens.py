@@ -98,13 +98,13 @@ class TokenSource:
                 self.due_at = time() + self.retry_delay_s()
                 self.error = QueenError("unavailable", f"cannot get a token: {error!r}")
 
-    async def keep_fresh(self, is_needed):
+    async def keep_fresh(self, has_token):
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_S if self.is_due() else min(self.due_at - time(), CHECK_INTERVAL_S))
-            if self.is_due() and is_needed():
+            if self.is_due() and has_token():
                 await self.refresh()
                 if self.error:
                     log.warning("%s", self.error)
+            await asyncio.sleep(CHECK_INTERVAL_S if self.is_due() else min(self.due_at - time(), CHECK_INTERVAL_S))
 
     def on_accepted(self):
         self.attempts = 0

@@ -21,6 +21,7 @@ from datetime import date
 from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NewType
+from unittest.mock import patch
 
 import numpy
 import pydantic
@@ -224,7 +225,6 @@ def test_cancelled_token_function_is_retried(secured_url):
 @pytest.mark.parametrize("hangs", [False, True])
 def test_previous_token_opens_sessions_while_its_renewal_fails(secured_url, monkeypatch, hangs):
     monkeypatch.setattr("queen_rpc._tokens.FUNCTION_TIMEOUT_S", 10 * LONG)
-    monkeypatch.setattr("queen_rpc._connection.RENEWAL_WAIT_S", 0.01, raising=False)
     tokens = [make_token(600)]
 
     async def get_token():
@@ -232,16 +232,29 @@ def test_previous_token_opens_sessions_while_its_renewal_fails(secured_url, monk
             await asyncio.sleep(0.01)
         return tokens.pop()
 
+    async def start_renewal(source):
+        source.due_at = 0
+        await asyncio.to_thread(eventually, lambda: source.lock.locked() or source.error)
+
     async def main():
         async with Client(secured_url, token=get_token) as client:
             await client.members("q", LONG)
             connection = client._connection()
-            connection.tokens.due_at = 0
-            connection.session.abort("lost")
-            assert await client.members("q", LONG) == []
+            await start_renewal(connection.tokens)
+            with patch.object(connection.tokens, "refresh", wraps=connection.tokens.refresh) as refresh:
+                connection.session.abort("lost")
+                assert await client.members("q", LONG) == []
+            assert not (hangs and refresh.called), "the session has waited for the renewal"
             await client.ephemeral.push("jobs", 1, timeout=LONG)
             tokens.append(renewed := make_token(599))
             await asyncio.to_thread(eventually, lambda: connection.session.token == renewed)
+            if hangs:  # `close` must cancel a renewal that has started without a session.
+                connection.tokens.due_at = 0
+                connection.session.abort("lost")
+                await client.members("q", LONG)
+                await start_renewal(connection.tokens)
+        loop = asyncio.get_running_loop()
+        await asyncio.to_thread(eventually, lambda: len(asyncio.all_tasks(loop)) == 1)
 
     asyncio.run(main())
 

@@ -164,11 +164,16 @@ export class Http {
     const brokers = this.connection.httpBrokers;
     const broker = brokers[0];
     const controller = new AbortController();
-    const send = (settings) => exchange(fetch, broker, settings, request, controller.signal);
+    let isInFlight = false;
+    function send(settings) {
+      isInFlight = true;
+      return exchange(fetch, broker, settings, request, controller.signal).finally(() => (isInFlight = false));
+    }
     const limitMs = Math.min(request.attemptMs + request.waitMs, deadline - performance.now());
     try {
       const response = await within(limitMs, this.connection.withToken(send), request.signals);
       if (response) return response.body;
+      if (!isInFlight) throw new QueenError("unavailable", "cannot get a token: the callback has not returned");
       request.attemptMs = Math.min(2 * request.attemptMs, ATTEMPT_TIMEOUT_MAX_MS);
       throw new QueenError("outcome_unknown", `no response from ${broker.httpUrl}: timed out`);
     } catch (error) {

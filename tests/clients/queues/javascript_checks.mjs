@@ -49,9 +49,20 @@ const checks = {
     const server = createServer(({ headers }, response) => {
       response.writeHead(headers.authorization === `Bearer ${valid}` ? 200 : 401).end();
     });
-    const client = new Client(`http://${await listen(server)}`, { token: () => sleep(1, String(++issued)) });
+    let token = () => sleep(1, String(++issued));
+    const client = new Client(`http://${await listen(server)}`, { token: () => token() });
     for (valid of [1, 2]) await Promise.all(Array.from({ length: 20 }, () => client.http("POST", "/", null, LONG)));
     assert.equal(issued, 2);
+
+    // A request that times out while it waits for the renewal has not run.
+    let endRenewal, error;
+    token = () => new Promise((resolve) => (endRenewal = resolve));
+    valid = 3;
+    for (let timeoutMs = 50; !endRenewal; timeoutMs *= 2) {
+      error = await client.http("POST", "/", null, { timeoutMs }).catch((error) => error);
+    }
+    assert.match(`${error.code}: ${error.message}`, /^unavailable: cannot get a token/);
+    endRenewal("3");
     await client.close();
   },
 

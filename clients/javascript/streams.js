@@ -68,6 +68,13 @@ export const isStream = (result) =>
   result !== null &&
   (Symbol.asyncIterator in result || result[Symbol.toStringTag] === "Generator");
 
+/** Closes an unread stream. An iterator that has not started neither destroys its stream nor handles its errors. */
+export async function discardStream(parts) {
+  parts.on?.("error", () => {});
+  if (parts.pipe) parts.destroy?.();
+  await parts[Symbol.asyncIterator]?.().return?.();
+}
+
 async function* throwReturnedError(parts) {
   const result = yield* parts;
   if (result instanceof ApplicationError) throw result;
@@ -93,18 +100,14 @@ export class PartSender {
   /** Resolves once the generator has ended, including its `finally` blocks. */
   async run(parts) {
     const job = this.#job;
-    const nodeStream = parts.pipe && parts.destroy ? parts : null;
     if (job.isCancelled || !(job.frame.flags & PART)) {
-      // An iterator that has not started neither destroys its stream nor handles its errors.
-      parts.on?.("error", () => {});
-      nodeStream?.destroy();
-      await parts[Symbol.asyncIterator]?.().return?.();
+      await discardStream(parts);
       const message = "the handler streams its reply; request it as a stream";
       throw new ApplicationError("stream_required", message);
     }
     // An iterator cannot destroy its stream during a read, which may never finish.
     const { signal } = (job.controller ??= new AbortController());
-    if (nodeStream) signal.addEventListener("abort", () => nodeStream.destroy());
+    if (parts.pipe) signal.addEventListener("abort", () => parts.destroy?.());
     for await (const part of throwReturnedError(parts)) {
       if (job.isCancelled) break;
       this.#send(part);

@@ -7,8 +7,8 @@ import { isOutage, segment } from "./http.js";
 import { checkReceived } from "./payloads.js";
 import { platform } from "./platform.js";
 import { describe, nameHandler } from "./service.js";
-import { isStream } from "./streams.js";
-import { backoffMs, sleep, within } from "./timers.js";
+import { discardStream, isStream } from "./streams.js";
+import { backoffMs, sleep, waitWhile, within } from "./timers.js";
 import { Job, commit } from "./transactions.js";
 
 const POLL_MS = 5000;
@@ -154,6 +154,7 @@ class Worker {
       job.signal.throwIfAborted();
       checkReceived(job.payload);
       const result = await platform.isolate(() => this.handler.call(undefined, job));
+      if (isStream(result)) await discardStream(result);
       job.signal.throwIfAborted();
       if (result instanceof ApplicationError || result instanceof PermanentError) throw result;
       if (isStream(result)) throw new TypeError("the handler of a job must not be a generator");

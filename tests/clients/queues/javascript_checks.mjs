@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { getEventListeners, once } from "node:events";
-import { readFileSync } from "node:fs";
+import { createReadStream, readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { connect } from "node:net";
 import { pipeline } from "node:stream";
@@ -139,6 +139,16 @@ const checks = {
     await worker.close(LONG);
     assert.equal(await client.kv.get(prefix, "store", LONG), "empty");
     assert.throws(() => ended.push(queue, 2), { code: "closed" });
+  },
+
+  async streamThatAHandlerReturnsFailsItsJobAndIsClosed(_client, queue) {
+    let stream, error;
+    const client = new Client(url, { onError: ({ cause }) => (error ??= cause) });
+    await client.push(queue, 1, LONG);
+    await client.work(queue, () => (stream = createReadStream(`${certificate}.missing`)), { concurrency: 1 });
+    await until(() => error && stream.closed);
+    assert.match(error.message, /must not be a generator/);
+    await client.close();
   },
 
   async readDuringAPauseSpendsNoRetry(operator, queue) {

@@ -45,7 +45,8 @@ export const tooLargeError = (what, maxBytes) =>
   });
 
 /** Whether the body of an error response is the broker's. That of a gateway may have a `code` too. */
-export const isBrokerError = (body) => typeof body?.code === "string" && Boolean(body.detail || body.error);
+export const isBrokerError = (body) =>
+  typeof body?.code === "string" && typeof (body.detail ?? body.error) === "string";
 
 /** Converts a `result` or `ended` frame. */
 export const brokerError = ({ code, error, status }) => new QueenError(code, error, { status });

@@ -37,7 +37,7 @@ function responseError(status, body) {
     const code = status >= 300 && status < 500 ? "invalid_reply" : "outcome_unknown";
     body = { code, error: `a response with status ${status} is not from a broker; check the URL` };
   }
-  const message = body.detail || body.error;
+  const message = body.detail ?? body.error;
   const mayHaveRun = body.code === "ephemeral_forward_failed" && body.reason !== "not_executed";
   // A broker of 0.6.0 says this only in the text.
   const permanent = body.permanent ?? (body.code === "queue_full" && message.includes("can never fit"));

@@ -79,9 +79,9 @@ export async function commit(http, writes, acks, { history = {}, ...options }) {
   // `failedIndex` counts the acks and the pushed items before the KV operations.
   const marker = result.reason === "kv_precondition" && markers[result.failedIndex - acks.length - items.length];
   if (marker) return result.value === marker.value;
+  if (!history.unknown || acks.length) throw new QueenError(result.reason, result.error);
   // An earlier attempt may have caused this rollback. With an ack, the reason would be `rejected_ack`.
-  if (history.unknown && !acks.length) throw history.unknown;
-  throw new QueenError(result.reason, result.error);
+  throw new QueenError("outcome_unknown", `a response was lost, and the resend failed with ${result.reason}`);
 }
 
 export class Transaction {

@@ -64,7 +64,7 @@ def result_of(request, response, content):
         if status < 300:
             return body
         code, message = body["code"], body.get("detail") or body["error"]
-    if not (isinstance(code, str) and message):  # The error of a gateway may have a code too.
+    if not (isinstance(code, str) and isinstance(message, str)):  # The error of a gateway may have a code too.
         code = "invalid_reply" if 300 <= status < 500 else "outcome_unknown"
         raise QueenError(code, f"a response with status {status} is not from a broker; check the URL", status)
     if code == "ephemeral_forward_failed" and body.get("reason") != "not_executed":

@@ -6,6 +6,7 @@ from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+from queen_rpc import ApplicationError, SyncClient
 from remote import RemoteError, Writes
 from servers import HOST, LONG, eventually
 from test_workers import LONG_LEASE, effects, paused, step
@@ -124,6 +125,16 @@ def test_gateway_response_is_not_taken_for_an_error_of_the_broker(connect, broke
         producer.push(queue, "resent", timeout=LONG)
         worker.work(queue, concurrency=1)
         worker.expect_job("resent")
+
+
+def test_errors_with_an_empty_message_or_after_a_resend_name_their_cause(client, broker, proxy, name):
+    with SyncClient(broker.url) as peer:
+        peer.serve(name, lambda _: ApplicationError("sold_out", ""), concurrency=1)
+        with pytest.raises(RemoteError, match="^handler_error: "):
+            client.http("POST", "/api/v1/ephemeral/request", {"queue": name, "payload": 1}, timeout=LONG)
+    proxy.lose_response("/transaction", then=lambda: broker.api("DELETE", f"kv/{name}/key"))
+    with pytest.raises(RemoteError, match="^outcome_unknown: .*the resend failed with duplicate"):
+        client.commit(Writes().once(name, "key", ttl=3600).push(name, 1), timeout=LONG)
 
 
 def test_session_passes_a_gateway_that_sends_its_own_error_response(connect, broker, name):

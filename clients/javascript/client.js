@@ -289,11 +289,12 @@ export class Client {
     this.#isClosing = true;
     const deadline = performance.now() + timeoutMs;
     const withHandlers = [...this.#consumers].filter((consumer) => !(consumer instanceof Feed));
-    await Promise.all(withHandlers.map((consumer) => consumer.close(timeoutMs)));
-    // Feeds close last, because a running handler would take the end of one for the end of the messages.
+    const closed = Promise.all(withHandlers.map((consumer) => consumer.close(timeoutMs)));
+    // An active handler would take the end of a feed for the end of the messages. A cancelled one may be waiting for it.
+    await Promise.race([closed, Promise.all(withHandlers.map((consumer) => consumer.waitForActiveHandlers()))]);
     this.#isClosingFeeds = true;
     const feeds = [...this.#consumers].filter((consumer) => consumer instanceof Feed);
-    await Promise.all(feeds.map((feed) => feed.close(deadline - performance.now())));
+    await Promise.all([closed, ...feeds.map((feed) => feed.close(deadline - performance.now()))]);
     await this.#calls.close(deadline - performance.now());
     await this.#http.close(deadline - performance.now());
     await this.#connection.close();

@@ -1,9 +1,6 @@
 // Lets a job run alone among the workers of one client, so that a crash shows which job has caused it.
 
-import { sleep } from "./timers.js";
-
-// Jobs wait here only after repeated crashes, so polling costs little.
-const POLL_INTERVAL_MS = 20;
+import { POLL_INTERVAL_MS, sleep } from "./timers.js";
 
 /** A *suspect* is a job that must run alone. Suspects start in order, and before any other job. */
 export class Isolation {
@@ -17,6 +14,7 @@ export class Isolation {
   async enter(job, givesUp, isSuspect = false) {
     if (isSuspect) this.suspects.add(job);
     while (this.suspects.size && (this.#running.size || job !== this.suspects.values().next().value)) {
+      // Jobs wait here only after repeated crashes, so polling costs little.
       await sleep(POLL_INTERVAL_MS);
       if (givesUp()) return false;
     }
@@ -40,9 +38,5 @@ export class Isolation {
   stopWaitingFor(job) {
     this.#running.delete(job);
     this.suspects.delete(job);
-  }
-
-  async waitForSuspects(signal) {
-    while (this.suspects.size) await sleep(POLL_INTERVAL_MS, [signal]);
   }
 }

@@ -7,7 +7,7 @@ import { CALL, CANCEL, CREDIT, EMPTY_BODY, END, ERROR, FAILURE, REPLY } from "./
 import { decodeHeaders, decodePayload, encodeBody } from "./payloads.js";
 import { platform, randomId } from "./platform.js";
 import { PartSender, isStream } from "./streams.js";
-import { IndexedSet, clampMs, within } from "./timers.js";
+import { IndexedSet, clampMs, waitWhile, within } from "./timers.js";
 
 const SLOTS_MAX = 65_536;
 
@@ -142,7 +142,6 @@ export class Service extends Consumer {
   #running = new IndexedSet();
   /** While the service has two workers, jobs can outnumber the slots. */
   #waiting = new Set();
-  #idleWaiters = [];
   #isClosed = false;
   #handler;
   #abandonAfterMs;
@@ -210,14 +209,17 @@ export class Service extends Consumer {
   }
 
   async close(timeoutMs) {
-    const idle = this.stop().then(() => {
-      if (this.jobs().length) return new Promise((done) => this.#idleWaiters.push(done));
-    });
+    const idle = this.stop().then(() => waitWhile(() => this.jobs().length));
     await within(timeoutMs, idle);
     this.#isClosed = true;
     for (const job of this.jobs()) this.cancel(job, closedError());
     for (const job of this.jobs()) this.#finish(job);
     await this.connection.flush();
+  }
+
+  /** Resolves after the last call, once every remaining handler is cancelled. */
+  waitForActiveHandlers() {
+    return this.stop().then(() => waitWhile(() => this.jobs().some((job) => !job.isCancelled)));
   }
 
   #hasFreeSlot() {
@@ -252,8 +254,6 @@ export class Service extends Consumer {
     job.worker.sendOutcome(job.frame.id, type, name, body);
     if (job.worker !== this.member) this.member?.onJobEnded(job);
     if (this.#waiting.size) platform.defer(() => this.#startWaiting());
-    if (this.#waiting.size || this.#running.items.length) return;
-    while (this.#idleWaiters.length) this.#idleWaiters.pop()();
   }
 
   #startWaiting() {

@@ -6,6 +6,7 @@ const BACKOFF_MAX_MS = 1000;
 const BACKOFF_RESET_MS = 3000;
 // Limits how often all deadlines are scanned while many of them pass.
 const EXPIRY_INTERVAL_MS = 10;
+export const POLL_INTERVAL_MS = 20;
 
 export const clampMs = (ms) => (ms > 0 ? Math.ceil(Math.min(ms, DURATION_MAX_MS)) : 0);
 
@@ -23,6 +24,10 @@ export function within(timeoutMs, promise, signals = []) {
 }
 
 export const sleep = (ms, signals) => within(ms, new Promise(() => {}), signals);
+
+export async function waitWhile(condition, signal) {
+  while (condition()) await sleep(POLL_INTERVAL_MS, [signal]);
+}
 
 export const backoffMs = (failures) =>
   (Math.min(BACKOFF_MIN_MS * 2 ** (failures - 1), BACKOFF_MAX_MS) * (1 + Math.random())) / 2;

@@ -96,6 +96,11 @@ class Worker {
     for (const slot of this.slots) slot.free();
   }
 
+  /** Resolves after the last pop, once every remaining handler is cancelled. */
+  waitForActiveHandlers() {
+    return this.popping.then(() => waitWhile(() => [...this.slots].some((slot) => !slot.controller.signal.aborted)));
+  }
+
   async #keepPopping(firstPop) {
     const messages = await firstPop;
     // A handler may refer to the result of `work`, so that must resolve first.
@@ -105,7 +110,7 @@ class Worker {
       if (this.slots.size >= this.options.concurrency) await new Promise((resolve) => (this.#onSlotFreed = resolve));
       const excessFailures = this.failures - FAILURES_WITHOUT_DELAY;
       if (excessFailures > 0) await sleep(backoffMs(excessFailures), [this.#pops.signal]);
-      await this.isolation.waitForSuspects(this.#pops.signal);
+      await waitWhile(() => this.isolation.suspects.size, this.#pops.signal);
       if (!this.isStopping) this.dispatch(await this.#pop(POLL_MS, () => !this.isStopping));
     }
   }

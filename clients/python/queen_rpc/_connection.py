@@ -23,7 +23,7 @@ from ._transport import release_descriptor
 # The limit for opening a session starts short, so that the next broker is tried soon.
 CONNECT_TIMEOUT_MIN_S = 3
 CONNECT_TIMEOUT_MAX_S = 32
-RENEWAL_WAIT_S = 1
+ACTIVITY_POLL_INTERVAL_S = 0.05
 CLOSE_HANDSHAKE_TIMEOUT_S = 2
 CLOSED = QueenError("closed", "the client is closed")
 
@@ -267,17 +267,18 @@ class Connection:
             fail(call.result, CLOSED)
 
     def stop_consumers(self):
-        """Stops the services and workers or, once none is left, the subscriptions. Returns their closing tasks.
+        """Stops the active services and workers or, once none is left, all consumers. Returns their closing tasks.
 
-        A running handler would take the end of its subscription for the end of the messages.
+        An active handler would take the end of its subscription for the end of the messages.
+        A cancelled one may be waiting for it.
         """
-        with_handlers = [consumer for consumer in self.consumers if consumer._HAS_HANDLER]
-        return [consumer._stop(self.close_deadline) for consumer in with_handlers or self.consumers]
+        active = [consumer for consumer in self.consumers if consumer._is_active()]
+        return [consumer._stop(self.close_deadline) for consumer in active or self.consumers]
 
     async def close(self):
         self.should_close.set()
         while self.consumers:
-            await asyncio.wait(self.stop_consumers())
+            await asyncio.wait(self.stop_consumers(), timeout=ACTIVITY_POLL_INTERVAL_S)
         if publishes := [call.result for call in self.caller.calls if isinstance(call, Publish)]:
             await asyncio.wait(publishes, timeout=self.close_deadline - monotonic())
         await wait_while(lambda: self.http.writes, self.close_deadline)

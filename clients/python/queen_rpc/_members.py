@@ -93,8 +93,6 @@ class SessionMember:
 class Consumer:
     """Runs until it or its client is closed. A subclass provides `_run`, `_on_stopping` and `_finish`."""
 
-    _HAS_HANDLER = True
-
     def __init__(self, connection):
         self._connection = connection
         self._started = connection.loop.create_future()
@@ -112,6 +110,10 @@ class Consumer:
         return self
 
     def _is_in_handler(self):
+        return False
+
+    def _is_active(self):
+        """Whether a handler that is not cancelled is running, or may still start."""
         return False
 
     def _stop(self, deadline):
@@ -202,8 +204,6 @@ class Subscription(SessionConsumer):
 
     Where messages may be missing, iteration calls `on_gap`, or raises GapError if there is none.
     """
-
-    _HAS_HANDLER = False
 
     def __init__(self, connection, fields, label=None, on_gap=None, with_subject=False):
         super().__init__(connection, fields, label)

@@ -173,6 +173,9 @@ class Service(SessionConsumer):
     def _is_in_handler(self):
         return current_request.get() in self._running
 
+    def _is_active(self):
+        return not self._closing or self._leaving or self._waiting or any(not it.cancelled for it in self._running)
+
     def _join(self, session):
         return Worker(self, session)
 

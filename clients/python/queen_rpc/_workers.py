@@ -117,6 +117,9 @@ class Worker(Consumer):
     def _is_in_handler(self):
         return current_job.get() in self._running
 
+    def _is_active(self):
+        return not self._task.done() or len(self._batches) > sum(job.cancelled for job in self._running)
+
     async def _run(self):
         while not self._closing:
             try:

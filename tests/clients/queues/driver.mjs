@@ -64,17 +64,21 @@ async function collect(steps) {
   return items;
 }
 
-async function startRelays(name) {
-  await client.serve(`${name}-stream`, relay, { concurrency: 1 });
+async function startRelays(name, jobOptions) {
+  await client.serve(`${name}-stream`, relay, { concurrency: 1, abandonAfterMs: 3_600_000 });
   await client.serve(`${name}-reply`, collect, { concurrency: 1 });
-  await client.work(`${name}-jobs`, (job) => collect(job.payload), { concurrency: 1, leaseMs: 3_600_000 });
+  await client.work(`${name}-jobs`, (job) => collect(job.payload), {
+    concurrency: 1,
+    leaseMs: 3_600_000,
+    ...jobOptions,
+  });
   await client.ephemeral.work(`${name}-ephemeral`, (job) => collect(job.payload), { concurrency: 1 });
 }
 
 async function execute(method, args, options) {
   switch (method) {
     case "start_relays":
-      return startRelays(...args);
+      return startRelays(...args, translate(options));
     case "subscribe":
       await client.subscribe(...args);
       return null;

@@ -117,18 +117,18 @@ def blocking_collect(steps):
     return list(blocking_relay(steps))
 
 
-def start_relays(call, name):
+def start_relays(call, name, **job_options):
     stream, reply = (blocking_relay, blocking_collect) if IS_SYNC else (relay, collect)
-    call(client.serve, f"{name}-stream", stream, concurrency=1)
+    call(client.serve, f"{name}-stream", stream, concurrency=1, abandon_after=3600)
     call(client.serve, f"{name}-reply", reply, concurrency=1)
-    call(client.work, f"{name}-jobs", lambda job: reply(job.payload), concurrency=1, lease=3600)
+    call(client.work, f"{name}-jobs", lambda job: reply(job.payload), concurrency=1, lease=3600, **job_options)
     call(client.ephemeral.work, f"{name}-ephemeral", lambda job: reply(job.payload), concurrency=1)
 
 
 def execute(call, method, arguments, options):
     match method:
         case "start_relays":
-            start_relays(call, *arguments)
+            start_relays(call, *arguments, **options)
         case "subscribe":
             call(client.subscribe, *arguments)
         case "work" | "ephemeral.work":

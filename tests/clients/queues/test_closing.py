@@ -1,4 +1,4 @@
-"""Subscriptions and watches stay open until a closing client has no running handler.
+"""Subscriptions and watches stay open until a closing client has no handler left that is not cancelled.
 
 `start_relays` starts two services and two workers. The payload of each handler is a list of steps.
 The steps "subscribe" and "watch" log "reading NAME", wait for one message or change, and leave the
@@ -91,6 +91,19 @@ def test_time_limit_fails_handlers_that_wait_for_a_message(client, broker, peer,
     assert client.process.wait(LONG) == 0
     assert (broker.depth(queue)["pending"], broker.dead_letters(queue)) == (1, [])
     assert eventually(lambda: peer.ephemeral.pop(f"{name}-ephemeral", timeout=LONG))
+
+
+def test_cancelled_handlers_that_wait_for_a_message_do_not_delay_sigterm(client, broker, peer, name, queue):
+    client.start_relays(name, timeout=0.05)
+    peer.push(queue, [["subscribe", f"{name}-job"]], timeout=LONG)
+    with ThreadPoolExecutor() as threads, peer:  # Closing the caller cancels the handler of its stream.
+        threads.submit(list, peer.request_stream(f"{name}-stream", [["subscribe", f"{name}-topic"]], 2 * LONG))
+        client.wait_for_log(f"reading {name}-topic")
+    client.wait_for_log("timed out")
+    client.process.terminate()
+    assert client.process.wait(LONG) == 0
+    [letter] = broker.dead_letters(queue)
+    assert "timed out" in letter["errorMessage"]
 
 
 def test_program_with_only_subscriptions_stops_without_waiting_for_the_time_limit(client, name):

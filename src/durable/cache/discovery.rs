@@ -202,11 +202,25 @@ impl Cache {
         }
     }
 
-    /// Notifies the discoveries that match a queue that was loaded, created or configured.
+    /// Notifies the discoveries that match a queue that was created or configured.
     pub(crate) fn announce_queue(&mut self, key: QueueKey) {
-        let queue = &self.queues[&key];
-        let Some(row) = queue.row.as_ref().filter(|_| !self.discoveries.keys.is_empty()) else {
-            return;
+        let name = self.queue(key).name.clone();
+        for discovery in self.matching_discoveries(key) {
+            self.notify_discovery(discovery, &name);
+        }
+    }
+
+    /// Restores the subscriptions of a queue that was loaded. It has not changed since its eviction,
+    /// and waking the pops would make them load and evict further queues without end.
+    pub(super) fn subscribe_discoveries(&mut self, key: QueueKey) {
+        let matching = self.matching_discoveries(key);
+        self.queue_mut(key).subscribers.extend(matching);
+    }
+
+    fn matching_discoveries(&self, key: QueueKey) -> Vec<DiscoveryKey> {
+        let Some(row) = self.queue(key).row.as_ref().filter(|_| !self.discoveries.keys.is_empty())
+        else {
+            return Vec::new();
         };
         let namespace = &*row.namespace;
         let task = &*row.task;
@@ -218,10 +232,7 @@ impl Cache {
             });
             matching.extend(all_groups.map(|(_, key)| *key));
         }
-        let name = queue.name.clone();
-        for discovery in matching {
-            self.notify_discovery(discovery, &name);
-        }
+        matching
     }
 
     /// Notifies all of the tenant's discoveries, because the queue's namespace is not known.

@@ -254,7 +254,7 @@ impl Cache {
             }
             self.charge_queue(key);
             self.usage.assign(CacheEntry::Queue(key), tenant);
-            self.announce_queue(key);
+            self.subscribe_discoveries(key);
         }
     }
 

@@ -22,7 +22,7 @@ use queen_types::{QueueClass, RequestError, TenantId};
 const INLINE_CURSORS_MAX: usize = 256;
 /// Maximum number of queues that a discovery pop examines per planning attempt. Each is loaded
 /// with all its groups, which can take 3 MiB.
-const DISCOVERY_STEP_QUEUES: usize = 64;
+const DISCOVERY_STEP_QUEUES: usize = if cfg!(test) { 4 } else { 64 };
 
 /// The result of registering a discovery's group on a queue.
 enum Joined {
@@ -188,6 +188,7 @@ impl Planner<'_> {
                 has_removed = true;
             }
         }
+        self.needs.has_advanced |= has_removed;
         let discovery = self.cache.discovery(key);
         if !selection.is_blocked {
             rejecting.iter().for_each(|name| discovery.rotate(name));

@@ -65,12 +65,12 @@ impl Model {
     }
 }
 
-fn simulate(cache_bytes: usize, pinned_bytes: usize, actions: &[(u8, usize)]) {
+fn simulate(queues: usize, cache_bytes: usize, pinned_bytes: usize, actions: &[(u8, usize)]) {
     let mut engine = Harness::new(cache_bytes);
     engine.scheduler.pin_budget = PinBudget::new(pinned_bytes, false);
     let mut model = Model::default();
     let mut delayed = Vec::new();
-    let path = |n: usize| format!("ns.{}/{}/{}", n % 2, n / 2 % 3, n / 6 % 12);
+    let path = |n: usize| format!("ns.{}/{}/{}", n % queues, n / queues % 3, n / queues / 3 % 12);
     let long_poll =
         |target| Command::Pop(Pop { batch: 3, partitions: 2, wait_ms: Some(1), ..pop(target) });
     for &(action, n) in actions {
@@ -104,15 +104,18 @@ fn simulate(cache_bytes: usize, pinned_bytes: usize, actions: &[(u8, usize)]) {
     // The clock stands still, so only signals can wake these pops.
     engine.commit_hook = |_| Ok(());
     delayed.into_iter().for_each(|finished| engine.deliver(finished));
-    for _ in 0..72 {
-        engine.submit(long_poll("ns.*"));
+    loop {
+        (0..24).for_each(|_| _ = engine.submit(long_poll("ns.*")));
+        let became_idle = (0..5_000).any(|_| {
+            let is_busy = engine.run_once() || !engine.outcomes.is_empty();
+            model.observe(&mut engine);
+            !is_busy
+        });
+        assert!(became_idle);
+        if engine.scheduler.waiting_pops() >= 24 {
+            break;
+        }
     }
-    let became_idle = (0..5_000).any(|_| {
-        let is_busy = engine.run_once() || !engine.outcomes.is_empty();
-        model.observe(&mut engine);
-        !is_busy
-    });
-    assert!(became_idle);
     assert_eq!(
         model.cursors.values().map(|(next, _)| next).sum::<i64>(),
         model.stored.len() as i64
@@ -137,17 +140,19 @@ fn long_poll_does_not_starve_a_push_that_exceeds_the_pin_budget() {
         (3, 2431),
         (0, 2491),
     ];
-    simulate(0, 5_000, &actions);
+    simulate(2, 0, 5_000, &actions);
 }
 
 proptest! {
     #[test]
     #[ignore = "slow"]
     fn every_interleaving_is_lossless_and_ordered(
+        // In tests, one step of a discovery pop examines four queues.
+        queues in prop::sample::select(&[2, 2, 7][..]),
         cache_bytes in prop::sample::select(&[0, 2_500, 5_000, AMPLE_BYTES][..]),
         pinned_bytes in prop::sample::select(&[0, 5_000, AMPLE_BYTES][..]),
         actions in prop::collection::vec((0..22_u8, 0..5_184_usize), 0..500),
     ) {
-        simulate(cache_bytes, pinned_bytes, &actions);
+        simulate(queues, cache_bytes, pinned_bytes, &actions);
     }
 }

@@ -531,7 +531,7 @@ impl Scheduler {
         self.stored_next_id = batch.pending.writes.next_id.unwrap_or(self.stored_next_id);
         self.completed
             .extend(batch.done.into_iter().map(|(entry, outcome)| (entry.request, outcome)));
-        self.changes.record_batch(&batch.pending.writes, &self.cache);
+        self.changes.record_batch(&batch.pending.writes, &self.cache, now_us);
         self.cache.enforce_limits(now_us);
         batch.loads.append(&mut batch.prefetch);
         self.start_loads(batch.loads);

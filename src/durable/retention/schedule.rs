@@ -22,6 +22,7 @@ use queen_types::TenantId;
 /// Every queue is scanned this often, in case the database was changed by other means.
 const FULL_ROUND_US: i64 = 3_600_000_000;
 const POSTPONEMENT_US_MAX: i64 = 300_000_000;
+const REPLAY_PAUSE_US: i64 = 10_000_000;
 
 /// The queues in which committed writes may have made messages deletable.
 #[derive(Debug, Default)]
@@ -29,11 +30,17 @@ pub(crate) struct Changes {
     queue_ids: HashSet<i64>,
     /// Admin operations name their queue, which may not be cached. `None` means all of the tenant's.
     names: HashSet<(TenantId, Option<Arc<str>>)>,
+    /// Retention pauses after each step of a spool replay. The step's messages may be old enough to
+    /// delete, but a later step needs them to recognize a retry.
+    pub(super) paused_until_us: i64,
 }
 
 impl Changes {
     /// Records a committed batch. `cache` must still hold the partitions that it wrote to.
-    pub(crate) fn record_batch(&mut self, writes: &WriteSet, cache: &Cache) {
+    pub(crate) fn record_batch(&mut self, writes: &WriteSet, cache: &Cache, now_us: i64) {
+        if !writes.spool_positions.is_empty() {
+            self.paused_until_us = now_us + REPLAY_PAUSE_US;
+        }
         // An append counts, because retention keeps the row of the last segment.
         let appended = writes.segments.iter().map(|segment| segment.partition_id);
         let moved = writes.cursors.keys().map(|&(_, partition_id)| partition_id);
@@ -65,6 +72,7 @@ impl Changes {
     pub(super) fn append(&mut self, other: &mut Changes) {
         self.queue_ids.extend(other.queue_ids.drain());
         self.names.extend(other.names.drain());
+        self.paused_until_us = other.paused_until_us;
     }
 
     pub(super) fn into_queue_ids(self, store: &mut dyn Store) -> Result<Vec<i64>, DbError> {

@@ -78,6 +78,10 @@ fn run(
         && stopped.recv_deadline(resume_at.max(*due)) == Err(RecvTimeoutError::Timeout)
     {
         let started = Instant::now();
+        if term.clock.now_us() < lock(changes).paused_until_us {
+            resume_at = started + config.interval;
+            continue;
+        }
         let step = term.connect(&mut storage).and_then(|store| {
             if matches!(scan.kind, ScanKind::Consumed) && scan.is_complete {
                 let changed = std::mem::take(&mut *lock(changes));

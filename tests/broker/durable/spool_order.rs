@@ -1,4 +1,6 @@
-//! Timers that become due while the leader's spool has messages for their partition.
+//! Timers and retention, which must wait for the replay of a spool.
+
+use std::time::Instant;
 
 use crate::durable::fixture::wait_until_drained;
 use crate::support::data_dir::DataDir;
@@ -47,4 +49,26 @@ fn timers_wait_for_a_stuck_spool_only_in_its_partitions() {
     wait_until_drained(&broker);
     tenant.wait_until_fired();
     assert_eq!(tenant.consume(), expected);
+}
+
+/// Otherwise a later step of the replay could not recognize a retry of the message.
+#[test]
+#[ignore = "slow"]
+fn retention_keeps_a_replayed_message_for_ten_seconds() {
+    let data_dir = DataDir::empty();
+    let data_dir = data_dir.data().display().to_string();
+    let fixture = start(&[("QUEEN_DATA_DIR", &data_dir), ("RETENTION_INTERVAL", "100")]);
+    let tenant = Tenant::on(&fixture.broker);
+    let options = json!({"retentionEnabled": true, "retentionSeconds": 1, "dedupWindowSeconds": 1});
+    tenant.configure(options);
+    set_paused(&tenant, true);
+    assert_eq!(tenant.post("push", push("q", "a")).expect(201)[0]["status"], "buffered");
+    let resumed = Instant::now();
+    set_paused(&tenant, false);
+    wait_until_drained(&fixture.broker);
+    assert_eq!(tenant.consume(), ["a"]);
+    eventually_within(WAIT_TIMEOUT, "retention deletes the message", || {
+        tenant.get("messages?queue=q")["messages"] == json!([])
+    });
+    assert!(resumed.elapsed() >= Duration::from_secs(10));
 }

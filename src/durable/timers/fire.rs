@@ -49,7 +49,7 @@ impl Planner<'_> {
         }
         let Some(page) = self.scratch.due_timers.clone() else {
             let scan = self.cache.begin_scan(step, now_us);
-            let held = self.cache.held_timers.partitions(&self.settings.spooled);
+            let held = self.cache.held_timers.refresh(&self.settings.spooled);
             return self.spawn_bounded_read(move |store| {
                 let page = store.find_due_timers(scan, &locked, &held)?;
                 let has_skipped = !locked.is_empty() || !held.is_empty();
@@ -74,7 +74,9 @@ impl Planner<'_> {
                 self.needs.deferred_timers = deferred;
             }
         }
-        self.cache.note_due(DueKind::Timers, page.next_due_us);
+        // If the next scan cannot skip the held timers, starting it at once would be a busy loop.
+        let earliest_us = if self.cache.held_timers.is_full() { now_us + 1 } else { 0 };
+        self.cache.note_due(DueKind::Timers, page.next_due_us.max(earliest_us));
         Ok(())
     }
 

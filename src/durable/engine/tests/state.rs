@@ -86,6 +86,19 @@ fn timers_wait_for_the_spool_only_in_its_partitions() {
 }
 
 #[test]
+fn too_many_held_timers_cause_no_busy_loop() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.start_tickers();
+    engine.write(vec![], (0..600).map(|n| schedule(&format!("{n}/{n}"), 1)).collect());
+    engine.settings.spooled.set_loading(true);
+    engine.advance(50);
+    assert_eq!(engine.store.timers.len(), 600);
+    engine.settings.spooled.set_loading(false);
+    engine.advance(50);
+    assert!(engine.store.timers.is_empty());
+}
+
+#[test]
 fn writes_during_a_scan_take_precedence() {
     warm_and_cold(|engine| {
         engine.start_tickers();

@@ -133,13 +133,13 @@ impl Planner<'_> {
                 duplicate = stored.map(Duplicate::OfStored);
             }
             if age_max_us > 0 && duplicate.is_none() {
-                let own = (index, accepted_us);
-                let original = originals.entry((partition.id, key.transaction_id)).or_insert(own);
+                let id = (partition.id, key.transaction_id);
+                let (first, first_us) = originals.entry(id).or_insert((index, accepted_us));
                 // The messages of a spool replay can be further apart than the window.
-                if original.1 < since_us {
-                    *original = own;
+                if *first_us < since_us {
+                    (*first, *first_us) = (index, accepted_us);
                 }
-                duplicate = (*original != own).then_some(Duplicate::InRequest(original.0));
+                duplicate = (*first != index).then_some(Duplicate::InRequest(*first));
             }
             if self.options(queue).max_size > 0 {
                 self.require_backlog(queue)?;

@@ -222,8 +222,8 @@ fn fail(
     }
     let mut own_items = items.iter().filter(|item| item.offset == Some(offset));
     let limit = options.retry_limit_or(own_items.find_map(|item| item.default_retry_limit));
-    let has_retries = i64::from(state.retries) < i64::from(limit);
-    if has_retries && !is_last_delivery(state, offset, options, items) {
+    let is_last = is_last_delivery(state, offset, options, items);
+    if i64::from(state.retries) < i64::from(limit) && !is_last {
         let delay_ms = options.retry_delay_ms.unwrap_or(backoff_ms(state.retries));
         state.retries += 1;
         if delay_ms > 0 {
@@ -235,7 +235,7 @@ fn fail(
     advance(state, offset + 1, now_us);
     settled.is_exhausted = true;
     // `maxDeliveries` always leaves a dead letter, as it does after an expired lease.
-    if has_retries || options.keeps_dead_letters() {
+    if is_last || options.keeps_dead_letters() {
         let offsets = BTreeSet::from([offset]);
         dead_letter(settled, &offsets, |_| retries, DeadLetterReason::DeliveryLimit, items);
     }

@@ -254,6 +254,7 @@ fn failure_of_the_last_delivery_is_dead_lettered_at_once() {
         warm_and_cold(|engine| {
             engine.configure(|options| {
                 options.max_deliveries = Set(max_deliveries);
+                options.retry_limit = Set(if keeps_dead_letters { 10 } else { 2 });
                 options.retry_delay_ms = Set(1_000);
                 options.dead_letter_queue = Set(keeps_dead_letters);
                 options.dead_letter_after_retries = Set(keeps_dead_letters);

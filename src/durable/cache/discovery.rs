@@ -210,8 +210,8 @@ impl Cache {
         }
     }
 
-    /// Restores the subscriptions of a queue that was loaded. It has not changed since its eviction,
-    /// and waking the pops would make them load and evict further queues without end.
+    /// Restores the subscriptions of a queue that was loaded. Every change notifies by itself, and
+    /// waking the pops for a load would make them load and evict further queues without end.
     pub(super) fn subscribe_discoveries(&mut self, key: QueueKey) {
         let matching = self.matching_discoveries(key);
         self.queue_mut(key).subscribers.extend(matching);

@@ -55,7 +55,8 @@ pub(super) struct PinBudget {
     bytes: EngineBudget,
     charges: HashMap<Ticket, (TenantId, usize)>,
     /// The requests that did not fit, of which the first is exempt. They take turns, because a long
-    /// poll that is woken by another request's loads could otherwise take the exemption every time.
+    /// poll that is woken often could otherwise take the exemption every time. A discovery pop keeps
+    /// its turn between its steps, because without pins its position in the search can be evicted.
     turns: LinkedHashSet<Ticket>,
 }
 

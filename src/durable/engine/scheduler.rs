@@ -469,10 +469,6 @@ impl Scheduler {
             let error = RequestError::TooManyQueues;
             return self.complete(ticket, RequestOutcome::Done(Some(Err(error))));
         }
-        // A discovery may never run out of queues to examine, so each step takes a turn of its own.
-        if needs.has_advanced {
-            self.pin_budget.release(ticket);
-        }
         let may_pin = self.pin_budget.admit(ticket, tenant, bytes, has_predecessor);
         // A pin does not protect a dedup index, but keeps one that is too large from being rebuilt.
         entry.pins =

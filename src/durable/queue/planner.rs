@@ -77,8 +77,6 @@ pub(crate) struct Needs {
     pub(crate) predecessor: Option<Ticket>,
     /// The pop may expire no more messages, so it skips the partition instead of waiting.
     pub(crate) skips_partition: bool,
-    /// A discovery pop has finished with some of its queues, and needs them no longer.
-    pub(crate) has_advanced: bool,
     /// Timers to fire in separate requests, one per queue. The request does not wait for them.
     pub(crate) deferred_timers: Vec<Vec<Timer>>,
 }

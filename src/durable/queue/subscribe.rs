@@ -188,7 +188,6 @@ impl Planner<'_> {
                 has_removed = true;
             }
         }
-        self.needs.has_advanced |= has_removed;
         let discovery = self.cache.discovery(key);
         if !selection.is_blocked {
             rejecting.iter().for_each(|name| discovery.rotate(name));

@@ -51,53 +51,34 @@ fn pop_is_empty_only_after_every_queue_is_consumed() {
     assert_eq!(engine.received(waiting), ["last"]);
 }
 
-const LARGE_PUSH_QUEUES: usize = 60;
-
-/// Restarts with queues of which only a part fits in the cache and in the pin budget. Each has a
-/// message, which the groups have consumed or hold a lease on.
-fn with_small_cache(groups: usize, auto_ack: bool) -> Harness {
+/// Restarts with consumed queues, of which only a part fits in the cache and in the pin budget.
+fn with_small_cache(queues: usize, groups: usize) -> Harness {
     let mut engine = Harness::new(AMPLE_BYTES);
-    engine.fill(LARGE_PUSH_QUEUES, |n| format!("n.{n}/p/first"));
+    engine.fill(queues, |n| format!("n.{n}/p/first"));
     for group in 0..groups {
-        let pop = Pop { group: group.to_string().into(), auto_ack, ..pop("n.*") };
+        let pop = Pop { group: group.to_string().into(), ..next_batch() };
         while !engine.pop(pop.clone()).is_empty() {}
     }
-    let bytes = LARGE_PUSH_QUEUES * (500 + 100 * groups);
+    let bytes = queues * (500 + 100 * groups);
     engine.settings.cache.metadata_bytes = bytes;
     engine.restart();
     engine.scheduler.pin_budget = PinBudget::new(bytes, false);
     engine
 }
 
-/// Starts a long poll for each worker, and checks that a push to every queue is stored.
-fn push_beside_long_polls(engine: &mut Harness, groups: usize, workers: usize) {
-    for worker in 0..groups * workers {
-        let group = (worker % groups).to_string().into();
-        engine.submit(Command::Pop(Pop { group, wait_ms: Some(60_000), ..auto_ack(pop("n.*")) }));
-    }
-    (0..20).for_each(|_| _ = engine.run_once());
-    let items = (0..LARGE_PUSH_QUEUES).map(|n| item(&format!("n.{n}/p/second")));
-    let push = engine.submit(Command::Push(items.collect()));
-    let is_done = (0..1_000).any(|_| {
-        engine.run_once();
-        engine.is_done(push)
-    });
-    assert!(is_done, "the push is starved by {groups} groups of {workers}");
-    engine.reply(push).unwrap();
-}
-
 #[test]
 fn loads_of_a_large_push_do_not_keep_long_polls_busy() {
+    const PUSHED_QUEUES: usize = 60;
     for (groups, workers) in [(1, 32), (12, 1)] {
-        let engine = &mut with_small_cache(groups, true);
-        push_beside_long_polls(engine, groups, workers);
-        engine.run();
+        let mut engine = with_small_cache(PUSHED_QUEUES, groups);
+        for worker in 0..groups * workers {
+            let group = (worker % groups).to_string().into();
+            engine.submit(Command::Pop(Pop { group, wait_ms: Some(60_000), ..next_batch() }));
+        }
+        // The pops are still searching when the push arrives.
+        (0..20).for_each(|_| _ = engine.run_once());
+        let items = (0..PUSHED_QUEUES).map(|n| item(&format!("n.{n}/p/second")));
+        engine.call(Command::Push(items.collect())).unwrap();
         assert!(engine.outcomes.len() >= groups, "the pops receive the messages");
     }
-}
-
-/// Evicting a queue with a lease wakes the pops, so they never finish their search.
-#[test]
-fn busy_long_polls_do_not_keep_the_exemption_from_the_pin_budget() {
-    push_beside_long_polls(&mut with_small_cache(4, false), 4, 1);
 }

@@ -120,6 +120,7 @@ fn dead_letter_filter_reads_only_the_rows_of_its_tenant() {
     client.batch_execute(session).unwrap();
     let sql = include_str!("../../../src/durable/storage/sql/load/dead_letter_queues.sql");
     let sql = sql.replace("$1", &format!("'{}'", own.id)).replace("$2", "NULL");
+    let sql = sql.replace("$3", "'{}'");
     let queue_ids: Vec<i64> = client.query_one(&sql, &[]).unwrap().get(0);
     let sql = include_str!("../../../src/durable/storage/sql/load/dead_letters_step.sql");
     let step = client.query_one(

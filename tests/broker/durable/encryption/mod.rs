@@ -364,8 +364,8 @@ fn spool_is_encrypted_and_waits_for_its_key() {
     eventually_within(WAIT_TIMEOUT, "the key mismatch is logged", || {
         env.broker.output().contains("spool entry 0 is encrypted with another key")
     });
-    // New pushes are spooled behind the unreadable entries.
-    assert_eq!(env.push("b"), "duplicate");
+    // New pushes are spooled behind the unreadable entries. The replay drops the retry.
+    assert_eq!(env.push("b"), "buffered");
     assert_eq!(env.push("d"), "buffered");
     // A transaction cannot be spooled and must not overtake the spool.
     let item = json!({"queue": env.queue, "partition": "p", "payload": 1});

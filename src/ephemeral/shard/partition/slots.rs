@@ -3,7 +3,7 @@
 //! Messages are kept in a circular array whose capacity is a power of two. When the array is full
 //! it doubles if more than half of it is occupied. Otherwise the front slot is reused, and a live
 //! message in it moves to `overflow`, so that one unacknowledged message cannot force unbounded
-//! growth.
+//! growth. The front slot is also removed when most of the messages behind it have been freed.
 //!
 //! A *stored* message is either *live* (not yet consumed by every consumer group) or *lingering*
 //! (consumed, but kept for groups that register late). Lingering messages are freed oldest first,
@@ -32,6 +32,9 @@ const TTL_INDEX_BYTES: usize = 768;
 
 /// Arrays up to this capacity are kept until the ring is idle.
 const SLOTS_RETAINED: usize = 16;
+
+/// An array is *sparse* if it has more slots than this for each message, apart from `SLOTS_RETAINED`.
+const SPARSE_RATIO: usize = 4;
 
 const CAPACITY_MIN: usize = 4;
 
@@ -258,16 +261,22 @@ impl Slots {
                 self.grow((self.capacity * 2).max(CAPACITY_MIN));
                 return;
             }
-            let mut slot = self.array.pop_front().expect("a full array has a front");
-            let sequence = self.head;
-            self.head += 1;
-            match slot.state {
-                SlotState::Empty => {}
-                SlotState::Live { .. } => {
-                    self.overflow.insert(sequence, slot);
-                }
-                SlotState::Lingering => self.release_lingering(sequence, &mut slot),
+            self.remove_front();
+        }
+    }
+
+    /// Removes the first slot. A live message in it moves to `overflow`, and a lingering one is freed.
+    #[inline]
+    fn remove_front(&mut self) {
+        let mut slot = self.array.pop_front().expect("the array is not empty");
+        let sequence = self.head;
+        self.head += 1;
+        match slot.state {
+            SlotState::Empty => {}
+            SlotState::Live { .. } => {
+                self.overflow.insert(sequence, slot);
             }
+            SlotState::Lingering => self.release_lingering(sequence, &mut slot),
         }
     }
 
@@ -416,7 +425,14 @@ impl Slots {
     }
 
     /// Removes empty slots from the front, and shrinks an allocation that is mostly unused.
+    ///
+    /// A stored message keeps the empty slots behind it, so a sparse array also gives up its first
+    /// message. One for each freed message is enough to bound the ratio, and bounds the work.
     fn trim(&mut self) {
+        let stored = (self.live + self.lingering.messages) as usize;
+        if self.array.len() > SLOTS_RETAINED + SPARSE_RATIO * stored {
+            self.remove_front();
+        }
         while self.array.get(0).is_some_and(|slot| !slot.stored()) {
             self.array.pop_front();
             self.head += 1;
@@ -597,6 +613,20 @@ mod tests {
         assert_eq!(slots.free_old_lingering(|_| true, &mut 5_000), Progress::Finished);
         slots.shrink();
         assert_eq!((slots.capacity(), slots.lingering()), (0, LingerTotal::default()));
+    }
+
+    #[test]
+    fn freed_messages_return_their_slots_behind_stored_ones() {
+        for (kept, lingers) in [(1, true), (1, false), (300, true), (300, false)] {
+            let mut slots = filled(10_000);
+            if lingers {
+                (100..100 + kept).for_each(|sequence| _ = slots.retire(sequence, true));
+            }
+            (100 + kept..10_100).for_each(|sequence| _ = slots.free_live(sequence));
+            assert!(slots.overhead_bytes() <= 500 + 200 * kept as usize, "{kept} {lingers}");
+            assert_eq!(slots.live(), if lingers { 0 } else { kept });
+            slots.check();
+        }
     }
 
     #[test]

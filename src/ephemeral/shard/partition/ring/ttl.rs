@@ -125,7 +125,10 @@ impl Ring {
         });
         let mut undelivered = 0;
         for (sequence, leases) in due.into_iter().zip(leases) {
-            let state = self.slots.get(sequence).expect("message is stored").state;
+            // Freeing one message can also free a lingering one.
+            let Some(&Slot { state, .. }) = self.slots.get(sequence) else {
+                continue;
+            };
             let is_unconsumed = matches!(state, SlotState::Live { consumed_by: 0, .. });
             undelivered += u32::from(is_unconsumed && leases == 0);
             let missed = state != SlotState::Lingering

@@ -148,7 +148,7 @@ impl Harness {
                 Command::Delete(queue)
             }
             CatalogOp::SetEnabled { enabled, .. } => {
-                self.registry.set_paused(!enabled);
+                self.registry.set_paused(MonoTime::ZERO, !enabled);
                 let frame = Box::new(ReplyFrame {
                     request_id: request.request_id,
                     reply: WorkerReply::Json(JsonResponse::ok(&enabled)),
@@ -302,7 +302,7 @@ fn declare_and_delete_cost_three_hops() {
 fn pause_does_not_block_stored_declaration() {
     let mut harness = Harness::new();
     harness.submit(0, configure("a", 7));
-    harness.registry.set_paused(true);
+    harness.registry.set_paused(MonoTime::ZERO, true);
     harness.run_until_idle();
     let shared = harness.registry.peek(TENANT, "a").expect("queue exists");
     assert_eq!(shared.configuration().tier, Tier::Declared);

@@ -194,7 +194,7 @@ impl ShardCores {
         if self.registry.paused() != enabled {
             return;
         }
-        self.registry.set_paused(!enabled);
+        self.registry.set_paused(queen_runtime::now(), !enabled);
         tracing::debug!(enabled, "ephemeral pause switch changed");
         if !enabled && self.serving.load(Ordering::SeqCst) {
             for shard in 0..self.registry.config().shards {

@@ -113,7 +113,7 @@ impl Execution<'_> {
             (Some(Ok(())), _) => Submission::Pending,
             (Some(Err(err)), _) => Submission::error(err),
             (None, &[(PauseTarget::Ephemeral, enabled)]) => {
-                handler.registry.set_paused(!enabled);
+                handler.registry.set_paused(queen_runtime::now(), !enabled);
                 if !enabled {
                     handler.with_core(ShardCore::reject_all_waiters);
                 }

@@ -230,16 +230,16 @@ impl World {
         self.depth = None;
         // Lift the pause so that this probe is not rejected.
         let paused = self.mesh.registry.paused();
-        self.mesh.registry.set_paused(false);
+        self.mesh.registry.set_paused(self.mesh.now, false);
         self.submit(core, (tenant, name), Kind::Depth, command)?;
         self.run_until_idle()?;
-        self.mesh.registry.set_paused(paused);
+        self.mesh.registry.set_paused(self.mesh.now, paused);
         Ok(self.depth.take())
     }
 
     /// Drains all queues, audits the history, then deletes the queues and checks for leaks.
     pub(crate) fn finish(&mut self) -> CheckResult {
-        self.mesh.registry.set_paused(false);
+        self.mesh.registry.set_paused(self.mesh.now, false);
         self.check_quiescent(false)?;
         // Covers the longest long poll plus the longest lease.
         for chunk in 0..20 {

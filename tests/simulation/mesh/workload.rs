@@ -365,7 +365,7 @@ impl Workload {
             Action::Pause => self.pause(),
             _ if paused => {
                 if self.random.chance(50) {
-                    self.world.mesh.registry.set_paused(false);
+                    self.world.mesh.registry.set_paused(self.world.mesh.now, false);
                 }
                 Ok(())
             }

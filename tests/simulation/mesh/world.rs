@@ -583,7 +583,7 @@ impl World {
     pub(crate) fn pause(&mut self, core: usize) -> CheckResult {
         self.step += 1;
         self.log(|| format!("paused at {core}"));
-        self.mesh.registry.set_paused(true);
+        self.mesh.registry.set_paused(self.mesh.now, true);
         let now = self.mesh.now_of(core);
         self.mesh.cores[core].reject_all_waiters(now);
         self.end_iteration(core)

@@ -49,10 +49,8 @@ pub(crate) struct MemoryCheck {
 impl Shard {
     fn cursor_rules(&mut self, now: MonoTime, queue: QueueId) -> CursorRules {
         let local = &mut self.queues[queue];
-        // Consumers cannot use their cursors during a pause.
-        let expires_ms = local.options.group_expires_ms.filter(|_| !self.registry.paused());
-        local.cursor_expiry.update(now, expires_ms);
-        CursorRules::new(now, self.registry.abandoned().idle_ms, local)
+        local.cursor_expiry.update(now, local.options.group_expires_ms);
+        CursorRules::new(now, &self.registry, local)
     }
 
     /// Marks the ring's abandoned cursors, and reports its backlog. The caller must arm the ring.

@@ -161,8 +161,8 @@ impl Shard {
             return Progress::OutOfSteps;
         }
         let ring = &self.rings[key];
-        let idle_since = ring.touched;
-        if self.collection_at(idle_since) <= event.now && ring.is_idle() {
+        let touched = ring.touched;
+        if self.collection_at(self.idle_since(event.now, touched)) <= event.now && ring.is_idle() {
             if !is_kept_for_acks(&self.queues[queue], ring) {
                 self.collect_ring(event.now, key);
                 return Progress::Finished;
@@ -172,7 +172,7 @@ impl Shard {
                 self.rings[key].touched = event.now;
             }
         }
-        if self.shrink_at(idle_since) <= event.now
+        if self.shrink_at(touched) <= event.now
             && self.rings[key].can_shrink()
             && self.with_ring(key, |ring, _| ring.shrink(steps)).value == Progress::OutOfSteps
         {
@@ -183,6 +183,11 @@ impl Shard {
             self.arm_ring(event.now, key);
         }
         Progress::Finished
+    }
+
+    /// The start of the idle time of a ring or queue. A pause counts as use.
+    pub(crate) fn idle_since(&self, now: MonoTime, touched: MonoTime) -> MonoTime {
+        touched.max(self.registry.last_paused(now))
     }
 
     /// When a ring or implicit queue that was last used at `touched` may be collected.
@@ -365,7 +370,7 @@ impl Shard {
         // Declared queues are never collected.
         queue.collects &= queue.shared.configuration().tier != Tier::Declared;
         let collects = queue.collects;
-        let touched = queue.shared.touched();
+        let touched = self.idle_since(event.now, self.queues[key].shared.touched());
         let is_due = collects && self.collection_at(touched) <= event.now;
         if is_due && self.remove_queue(event, key) {
             return;

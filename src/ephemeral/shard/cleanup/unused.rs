@@ -48,8 +48,6 @@ pub(crate) struct UnusedTimer {
     groups: ExpiryPeriod,
     /// The time of its current entry in the deadline queue.
     pub(crate) armed: MonoTime,
-    /// `QueueRegistry::pause_changes` at the last deadline. A pause restarts the idle periods.
-    pause_changes: u64,
 }
 
 #[derive(Debug, Default)]
@@ -132,7 +130,6 @@ impl Shard {
             queue: ExpiryPeriod::default(),
             groups: ExpiryPeriod::default(),
             armed: MonoTime::NEVER,
-            pause_changes: self.registry.pause_changes(),
         });
         timer.queue.update(now, local.options.queue_expires_ms);
         timer.groups.update(now, local.options.group_expires_ms);
@@ -152,16 +149,12 @@ impl Shard {
     pub(crate) fn on_unused_deadline(&mut self, event: &mut Event<'_>, generation: u64) {
         let timer = self.unused.timers.get_mut(&generation).expect("timer is armed");
         let shared = Arc::clone(&timer.shared);
-        let pause_changes = self.registry.pause_changes();
-        if std::mem::replace(&mut timer.pause_changes, pause_changes) != pause_changes
-            || self.registry.paused()
-            || shared.is_dead()
-            || !self.registry.owns(shared.tenant().id(), shared.name())
-        {
-            // Consumers could not reach the queue, so it may not be unused.
-            timer.queue.since = event.now;
-            timer.groups.since = event.now;
-        }
+        // A queue that consumers could not reach may not be unused.
+        let is_here = !shared.is_dead() && self.registry.owns(shared.tenant().id(), shared.name());
+        let last_unreachable =
+            if is_here { self.registry.last_paused(event.now) } else { event.now };
+        timer.queue.since = timer.queue.since.max(last_unreachable);
+        timer.groups.since = timer.groups.since.max(last_unreachable);
         let mut last_use = shared.renewed();
         let mut next = timer.groups.end(event.now);
         let expired_groups = shared.delete_groups(|group| {

@@ -126,7 +126,7 @@ impl Script {
         let shared = self.mesh.registry.peek(TENANT, QUEUE);
         match words[0] {
             "pause" | "resume" => {
-                self.mesh.registry.set_paused(words[0] == "pause");
+                self.mesh.registry.set_paused(self.mesh.now, words[0] == "pause");
                 String::new()
             }
             "woken" => {

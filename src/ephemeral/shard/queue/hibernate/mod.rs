@@ -118,7 +118,7 @@ impl Shard {
         }
         let hibernated = self.hibernated.insert(HibernatedQueue {
             touched: match &ring {
-                Some(ring) => ring.touched,
+                Some(ring) => self.idle_since(now, ring.touched),
                 // Collection is overdue because other shards still use the queue. Wait another idle
                 // period.
                 None if self.collection_at(queue.shared.touched()) <= now => now,

@@ -2,10 +2,10 @@
 //!
 //! `expiry` calls [`Shard::on_unused_deadline`], which deletes the unused groups or queue.
 //!
-//! A group is in use while it has a waiting pop or a lease, and a queue while any of its groups is.
-//! Shards publish this in `SharedGroup`. The home shard (see `routing`) keeps one timer per queue
-//! with one of the two options. The timer reads only shared state, so it
-//! does not prevent hibernation (see `hibernate`).
+//! A group is in use while it has a waiting pop or a lease. Shards publish this in `SharedGroup`. A
+//! queue is in use while any of its groups is, or it has workers or subscribers. The home shard (see
+//! `routing`) keeps one timer per queue with one of the two options. The timer reads only shared
+//! state, so it does not prevent hibernation (see `hibernate`).
 //!
 //! This module also applies changed policies, which can set `queueExpiresMs`, to existing queues.
 
@@ -167,7 +167,7 @@ impl Shard {
             end <= event.now
         });
         timer.queue.since = timer.queue.since.max(last_use);
-        let is_in_use = shared.waiters() > 0 || shared.is_held_in_use();
+        let is_in_use = shared.waiters() > 0 || shared.is_held_in_use() || shared.forwards_pushes();
         let end = timer.queue.end(if is_in_use { event.now } else { last_use });
         timer.armed = next.min(end).max(event.now.after_ms(self.settings.ttl_tick_ms));
         if timer.armed == MonoTime::NEVER {

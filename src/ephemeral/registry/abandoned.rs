@@ -21,7 +21,7 @@ const BATCH_BYTES_DIVISOR: u64 = 32;
 const DELETION_WAIT_MS: u64 = 1_000;
 const CURSORS_WAIT_MS: u64 = 10;
 
-/// The listed queues that are examined for one new queue beyond `maxQueues`.
+/// The listed queues that are examined in vain for one new queue beyond `maxQueues`.
 const EXAMINED_QUEUES_MAX: usize = 128;
 
 const LOG_INTERVAL_MS: u64 = 10_000;
@@ -186,19 +186,34 @@ impl QueueRegistry {
         (!batch.is_empty()).then_some(batch)
     }
 
-    /// Deletes the tenant's oldest abandoned queue. Its other queues lose nothing.
-    #[must_use = "the shards that use the queue must be notified"]
-    pub(crate) fn delete_oldest_abandoned(
+    /// Deletes the tenant's oldest abandoned queues until its `maxQueues` admits `name`, at most one
+    /// batch of them. Its other queues lose nothing.
+    #[must_use = "the shards that use the deleted queues must be notified"]
+    pub fn make_room_for_queue(
         &self,
         now: MonoTime,
-        tenant: TenantId,
-    ) -> Option<Arc<SharedQueue>> {
-        let mut examined = Vec::new();
-        let deleted = std::iter::from_fn(|| self.abandoned.pop_oldest(Some(tenant)))
-            .take(EXAMINED_QUEUES_MAX)
-            .inspect(|queue| examined.push(Arc::clone(queue)))
-            .find(|queue| self.delete_if_abandoned(now, queue));
-        examined.iter().for_each(|queue| self.abandoned.insert(now, queue));
+        tenant: &SharedTenant,
+        name: &str,
+    ) -> Vec<Arc<SharedQueue>> {
+        let key = (tenant.id(), name);
+        let needs_room = || {
+            // No deletion helps against a limit of 0.
+            (1..=tenant.queues().used()).contains(&tenant.max_queues())
+                && !lock(self.stripe(key)).is_counted(key)
+        };
+        let (mut deleted, mut kept) = (Vec::new(), Vec::new());
+        while deleted.len() < BATCH_QUEUES_MAX
+            && kept.len() < EXAMINED_QUEUES_MAX
+            && needs_room()
+            && let Some(queue) = self.abandoned.pop_oldest(Some(tenant.id()))
+        {
+            if self.delete_if_abandoned(now, &queue) {
+                deleted.push(queue);
+            } else {
+                kept.push(queue);
+            }
+        }
+        kept.iter().for_each(|queue| self.abandoned.insert(now, queue));
         deleted
     }
 

@@ -168,7 +168,7 @@ impl ShardCores {
         self.sender.mesh().send(home, Frame::Request(Box::new(request)));
     }
 
-    /// Tells the queue's shards to reload its options from the registry.
+    /// Tells the queue's shards to apply its new options, or its deletion, from the registry.
     fn send_reloads(&self, queue: &SharedQueue) {
         for (shard, queue) in reloads(queue, self.registry.config().shards) {
             let frame = Frame::Shard(Box::new(ShardMessage::Reload(queue)));
@@ -224,6 +224,10 @@ impl Shards for ShardCores {
         tenant: TenantId,
         queue: &str,
     ) -> Result<Option<QueueReservation>, RequestError> {
+        let shared_tenant = self.registry.tenant(tenant)?;
+        let deleted =
+            self.registry.make_room_for_queue(queen_runtime::now(), &shared_tenant, queue);
+        deleted.iter().for_each(|queue| self.send_reloads(queue));
         self.registry.reserve_queue(tenant, queue)
     }
 

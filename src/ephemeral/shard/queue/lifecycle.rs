@@ -128,9 +128,7 @@ impl Shard {
         }
         let shared_tenant = self.tenants.get(&self.registry, tenant)?;
         let shard = self.settings.shard;
-        while shared_tenant.queues().used() == shared_tenant.max_queues()
-            && let Some(queue) = self.registry.delete_oldest_abandoned(event.now, tenant)
-        {
+        for queue in self.registry.make_room_for_queue(event.now, &shared_tenant, name) {
             self.refresh_everywhere(event, &queue);
         }
         let shared = self.registry.find_or_create(shard, &shared_tenant, name)?;

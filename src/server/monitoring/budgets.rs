@@ -16,6 +16,9 @@ pub(super) struct BudgetUsage {
 
 const FREE_QUEUES: &str = "Consume messages, give abandoned queues such as reply inboxes an expires \
     policy, or raise QUEEN_EPHEMERAL_MAX_BYTES.";
+const FEWER_PARTITIONS: &str = "Empty partitions hold the memory, because their groups or \
+    subscribers keep them. Reuse partitions, pop them with autoAck and without a group, or lower \
+    QUEEN_EPHEMERAL_IMPLICIT_IDLE_S.";
 const DELETE_QUEUES: &str = "Delete unused queues and groups, or give them an expires policy.";
 const FEWER_CONSUMERS: &str = "Use fewer consumers.";
 const FEWER_MEMBERS: &str = "Close unused subscriptions, or raise QUEEN_MESSAGING_MAX_BYTES.";
@@ -31,13 +34,18 @@ pub(super) fn usage(broker: &BrokerState) -> Vec<BudgetUsage> {
     let long_polls = status.engines.iter().map(|engine| engine.waiting.get()).max();
     // New requests may use half of the limit.
     let link_bytes = 2 * budgets.link_bytes.load(Ordering::Relaxed);
+    let overhead_remedy = if registry.overhead().is_mostly_empty_partitions() {
+        FEWER_PARTITIONS
+    } else {
+        FREE_QUEUES
+    };
     let with_tenancy = [
         ("ephemeral_tenants", registry.tenant_fill(), "Delete the queues of unused tenants."),
         ("ephemeral_waiters", registry.overhead().waiting_fill(), FEWER_CONSUMERS),
     ];
     [
         ("ephemeral_payloads", registry.broker().fill(), FREE_QUEUES),
-        ("ephemeral_overhead", registry.overhead().storage_fill(), FREE_QUEUES),
+        ("ephemeral_overhead", registry.overhead().storage_fill(), overhead_remedy),
         (
             "ephemeral_leases",
             registry.overhead().lease_fill(),

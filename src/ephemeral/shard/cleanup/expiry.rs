@@ -28,7 +28,7 @@ pub(crate) const SLICE_INTERVAL_MS: u64 = 1;
 const KEPT_PARTITIONS_MAX: u32 = 4_096;
 
 /// Whether an idle ring must stay, because only its cursor says that a group that acks holds it.
-fn is_kept_for_acks(queue: &LocalQueue, ring: &Ring) -> bool {
+pub(super) fn is_kept_for_acks(queue: &LocalQueue, ring: &Ring) -> bool {
     ring.cursors.iter().map(|cursor| &queue.groups[cursor.id]).any(|group| {
         group.shared.mode() == PopMode::Ack
             && !group.holds_all()

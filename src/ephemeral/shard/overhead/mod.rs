@@ -10,13 +10,16 @@ use super::keys::QueueId;
 use super::partition::{Cursor, ResponseSize, Ring, TakeParams};
 use super::queue::{LocalQueue, QueueGroup};
 use crate::registry::{CURSOR_BYTES, OverheadCharge, SharedQueue};
-use queen_types::{RESPONSE_BUDGET_FULL, RequestError, TenantId};
+use queen_types::{DEFAULT_PARTITION, RESPONSE_BUDGET_FULL, RequestError, TenantId};
 
 /// Smaller changes are not published, so a steady workload writes no shared cache line.
 const PUBLISH_BYTES: i64 = 16 * 1024;
 
 /// A ring (partition), its first slots, and its entries in the partition maps and deadline queue.
 const RING_BYTES: i64 = size_of::<Ring>() as i64 + 256;
+
+/// The entries in the reclaimer of any ring but the default partition.
+const CANDIDATE_BYTES: usize = 128;
 
 /// A parked pop, and its entries in the wait list, the tables and the deadline queue.
 pub(crate) const WAITER_BYTES: i64 = 256;
@@ -75,9 +78,16 @@ impl UnpublishedOverhead {
     pub(crate) fn update_ring(&mut self, queue: &SharedQueue, ring: &mut Ring) {
         // The first cursor is stored inline.
         let cursors = ring.cursors.len().saturating_sub(1) as i64;
-        let variable = ring.partition.len() + ring.slots.overhead_bytes();
+        let candidate = if &*ring.partition == DEFAULT_PARTITION { 0 } else { CANDIDATE_BYTES };
+        let variable = candidate + ring.partition.len() + ring.slots.overhead_bytes();
         let bytes = RING_BYTES + cursors * self.cursor_bytes + variable as i64;
         self.add_storage(queue, bytes - std::mem::replace(&mut ring.charged_bytes, bytes));
+    }
+
+    /// The memory of a ring, including the cursors that the registry charges with tenancy.
+    pub(crate) fn bytes_with_cursors(&self, ring: &Ring) -> u32 {
+        let cursor_bytes = ring.cursors.len() as i64 * (CURSOR_BYTES - self.cursor_bytes);
+        u32::try_from(ring.charged_bytes + cursor_bytes).unwrap_or(u32::MAX)
     }
 
     #[inline]

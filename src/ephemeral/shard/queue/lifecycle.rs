@@ -12,6 +12,7 @@ use super::name_index::QueueKey;
 use crate::registry::{CURSOR_BYTES, DropCause, Hold, QueueRegistry, SharedQueue};
 use crate::routing;
 use crate::shard::cleanup::deadlines::DeadlineKind;
+use crate::shard::cleanup::reclaim::CandidateId;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::{Changes, Ring, RingOptions, SlotState};
@@ -134,7 +135,8 @@ impl Shard {
         let shared = self.registry.find_or_create(shard, &shared_tenant, name)?;
         shared.touch(event.now);
         if self.settings.implicit_idle_ms > 0 {
-            self.reclaimer.insert(event.now, &shared);
+            let generation = shared.generation();
+            self.reclaimer.insert(event.now, &shared, CandidateId::Queue { generation });
         }
         // A placeholder already has local state.
         Ok(self
@@ -212,8 +214,9 @@ impl Shard {
         queue.version += 1;
         queue.reset_version = queue.version;
         self.names.remove(&queue.shared, QueueKey::Active(key));
-        self.reclaimer.remove(&queue.shared);
-        self.stop_unused_timer(self.queues[key].shared.generation());
+        let generation = queue.shared.generation();
+        self.reclaimer.remove(&queue.shared, CandidateId::Queue { generation });
+        self.stop_unused_timer(generation);
         for ring in self.rings_to_update_now(key) {
             self.free_ring(ring);
         }
@@ -243,6 +246,7 @@ impl Shard {
         queue.partitions.remove(&ring.partition);
         queue.shared.remove_partition();
         self.overhead.remove_ring(&queue.shared, &ring);
+        self.reclaimer.remove(&queue.shared, CandidateId::Partition(key));
         assert_eq!(ring.slots.live(), 0, "dropped a ring with live messages");
         self.registry.update_cursors(ring.cursors.len(), 0);
         self.linger.account(&queue.shared, ring.lingering(), Default::default());
@@ -358,6 +362,9 @@ impl Shard {
         ring.version = local.version;
         self.overhead.update_ring(&local.shared, &mut ring);
         let key = self.rings.insert(ring);
+        if self.settings.implicit_idle_ms > 0 && &*partition != DEFAULT_PARTITION {
+            self.reclaimer.insert(now, &local.shared, CandidateId::Partition(key));
+        }
         local.partitions.insert(partition, key);
         local.shared.add_partition();
         self.review_cursors(now, key);

@@ -1,8 +1,9 @@
-//! Early collection of implicit queues while memory is short.
+//! Early collection of implicit queues and empty partitions while memory is short.
 //!
-//! Request/reply with an inbox per request leaves an empty queue behind for each, and their idle
-//! time would let them use up the overhead limit. Well before that limit, every shard therefore
-//! collects the unused queues that it has created, oldest first, until the [`Pressure`] has ended.
+//! Request/reply with an inbox per request leaves an empty queue or partition behind for each, and their
+//! idle time would let them use up the overhead limit. Well before that limit, every shard therefore
+//! collects the unused ones that it has created, oldest first, until the [`Pressure`] has ended. It leaves
+//! the default partition alone: a queue has only one, and hibernation frees its memory.
 //!
 //! Commands call [`Shard::reclaim`] before they use more memory. `Shard::run_due` continues its work,
 //! and repeats it while the pressure lasts, because queues also become empty when their messages expire.
@@ -10,14 +11,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use super::expiry::is_kept_for_acks;
 use crate::registry::{Pressure, SharedQueue};
+use crate::shard::admin::sweep::RING_VISIT_STEPS;
+use crate::shard::collections::chunked_slab::ChunkedSlab;
 use crate::shard::event::Event;
+use crate::shard::keys::RingId;
+use crate::shard::partition::{Progress, Ring};
 use crate::shard::{Effect, Shard};
 use crate::types::ShardMessage;
-use queen_types::{MonoTime, TenantId};
-
-/// The queues that one event examines at most.
-const STEPS_MAX: usize = 128;
+use queen_types::{MonoTime, TenantId, limits};
 
 /// The minimum time between two searches for tenants under pressure, which all shards take part in.
 const SEARCH_INTERVAL_MS: u64 = 2;
@@ -28,20 +31,20 @@ const REPEAT_MS: u64 = 1_000;
 /// A search is followed by a further pause of 1 ms for this many tenants.
 const TENANTS_PER_PAUSE_MS: u64 = 500;
 
-/// Limits the work spent on queues that stay in use, however many there are.
+/// Limits the work spent on candidates that stay in use, however many there are.
 const RECHECKS_PER_MS: u64 = 25;
 
-/// This many of the newest queues are kept unless the pressure is severe. They use little memory, and
+/// This many of the newest candidates are kept unless the pressure is severe. They use little memory, and
 /// their consumers have yet to show how often they poll.
-const NEWEST_KEPT: usize = 64;
+const NEWEST_KEPT: u32 = 64;
 
-/// The implicit queues that a shard has created.
+/// The *candidates* of a shard: the implicit queues and the partitions that it has created.
 #[derive(Debug, Default)]
 pub(crate) struct Reclaimer {
     tenants: BTreeMap<TenantId, Candidates>,
-    /// The number of queues of all tenants.
+    /// The number of candidates of all tenants.
     count: u64,
-    /// The tenants whose queues are being examined.
+    /// The tenants whose candidates are being examined.
     turns: VecDeque<TenantId>,
     next_search_at: MonoTime,
     pub(crate) repeat_at: Option<MonoTime>,
@@ -49,11 +52,17 @@ pub(crate) struct Reclaimer {
 
 #[derive(Debug, Default)]
 struct Candidates {
-    /// By generation, which is the order of creation.
-    queues: BTreeMap<u64, Candidate>,
-    /// The `due` time and generation of each queue.
-    schedule: BTreeSet<(MonoTime, u64)>,
+    by_id: BTreeMap<CandidateId, Candidate>,
+    /// The `due` time of each candidate.
+    schedule: BTreeSet<(MonoTime, CandidateId)>,
+    last_serial: u32,
     has_turn: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum CandidateId {
+    Queue { generation: u64 },
+    Partition(RingId),
 }
 
 #[derive(Debug)]
@@ -62,29 +71,45 @@ struct Candidate {
     created: MonoTime,
     /// It is not examined before this time.
     due: MonoTime,
+    /// Its place in the order of creation. It wraps around.
+    serial: u32,
+    /// The memory of a partition that was empty but had to stay, as of its last examination.
+    kept_bytes: u32,
 }
 
 impl Reclaimer {
-    pub(crate) fn insert(&mut self, now: MonoTime, queue: &Arc<SharedQueue>) {
+    pub(crate) fn insert(&mut self, now: MonoTime, queue: &Arc<SharedQueue>, id: CandidateId) {
         let candidates = self.tenants.entry(queue.tenant().id()).or_default();
-        candidates.queues.entry(queue.generation()).or_insert_with(|| {
+        candidates.by_id.entry(id).or_insert_with(|| {
             self.count += 1;
-            candidates.schedule.insert((now, queue.generation()));
-            Candidate { queue: Arc::clone(queue), created: now, due: now }
+            candidates.schedule.insert((now, id));
+            let serial = candidates.last_serial.wrapping_add(1);
+            candidates.last_serial = serial;
+            Candidate { queue: Arc::clone(queue), created: now, due: now, serial, kept_bytes: 0 }
         });
     }
 
-    pub(crate) fn remove(&mut self, queue: &SharedQueue) {
+    pub(crate) fn remove(&mut self, queue: &SharedQueue, id: CandidateId) {
+        self.set_kept_bytes(queue, id, 0);
         let tenant = queue.tenant().id();
         if let Some(candidates) = self.tenants.get_mut(&tenant)
-            && let Some(removed) = candidates.queues.remove(&queue.generation())
+            && let Some(removed) = candidates.by_id.remove(&id)
         {
             self.count -= 1;
-            candidates.schedule.remove(&(removed.due, queue.generation()));
-            if candidates.queues.is_empty() {
+            candidates.schedule.remove(&(removed.due, id));
+            if candidates.by_id.is_empty() {
                 self.tenants.remove(&tenant);
                 self.turns.retain(|&other| other != tenant);
             }
+        }
+    }
+
+    /// Updates the count of the memory that empty partitions hold, from which errors name their remedy.
+    fn set_kept_bytes(&mut self, queue: &SharedQueue, id: CandidateId, bytes: u32) {
+        let candidates = self.tenants.get_mut(&queue.tenant().id());
+        if let Some(candidate) = candidates.and_then(|it| it.by_id.get_mut(&id)) {
+            let before = std::mem::replace(&mut candidate.kept_bytes, bytes);
+            queue.tenant().overhead().add_empty_partitions(i64::from(bytes) - i64::from(before));
         }
     }
 
@@ -110,13 +135,18 @@ impl Reclaimer {
         true
     }
 
-    /// Examines one queue, and returns it if it should be collected.
-    fn step(&mut self, now: MonoTime) -> Option<Arc<SharedQueue>> {
+    /// Examines one candidate, and returns it if it has been unused for long enough at this pressure.
+    fn step(
+        &mut self,
+        now: MonoTime,
+        rings: &ChunkedSlab<RingId, Ring>,
+    ) -> Option<(CandidateId, Arc<SharedQueue>)> {
         let tenant = self.turns.pop_front()?;
-        let candidates = self.tenants.get_mut(&tenant).expect("a turn ends with its last queue");
-        let Candidates { queues, schedule, has_turn } = candidates;
-        let &(_, generation) = schedule.first().expect("not empty");
-        let Candidate { queue, created, due } = queues.get_mut(&generation).expect("scheduled");
+        let candidates =
+            self.tenants.get_mut(&tenant).expect("a turn ends with its last candidate");
+        let Candidates { by_id, schedule, last_serial, has_turn } = candidates;
+        let &(_, id) = schedule.first().expect("not empty");
+        let Candidate { queue, created, due, serial, .. } = by_id.get_mut(&id).expect("scheduled");
         let pressure = queue.tenant().overhead().pressure();
         if pressure.is_some() {
             self.repeat_at = Some(now.after_ms(REPEAT_MS));
@@ -126,28 +156,27 @@ impl Reclaimer {
             return None;
         };
         self.turns.push_back(tenant);
-        // The interval doubles with the queue's age, so a new inbox is found soon after its reply.
+        let (touched, messages) = match id {
+            CandidateId::Queue { .. } => (queue.touched(), queue.length()),
+            CandidateId::Partition(key) => (rings[key].touched, rings[key].slots.live()),
+        };
+        // The interval doubles with the candidate's age, so a new inbox is found soon after its reply.
         let age_ms = (now.as_us() - created.as_us()) / 1_000;
-        // Queues with unread messages can keep the pressure up for months.
-        let touched = queue.touched();
+        // Unread messages can keep the pressure up for months.
         let idle_ms = now.as_us().saturating_sub(touched.as_us()) / 1_000;
-        let backoff_ms = if queue.length() > 0 { idle_ms / 4 } else { 0 };
+        let backoff_ms = if messages > 0 { idle_ms / 4 } else { 0 };
         *due = now.after_ms(1 + age_ms.min(self.count / RECHECKS_PER_MS).max(backoff_ms));
         schedule.pop_first();
-        schedule.insert((*due, generation));
-        if !queue.is_disposable() {
-            return None;
-        }
-        let queue = Arc::clone(queue);
-        // A queue that has been in use for long is likely to be polled again.
+        schedule.insert((*due, id));
+        // A candidate that has been in use for long is likely to be polled again.
         let is_abandoned = now.since(touched) >= touched.since(*created)
-            && queues.range(generation..).nth(NEWEST_KEPT).is_some();
-        (is_abandoned || pressure == Pressure::Severe).then_some(queue)
+            && last_serial.wrapping_sub(*serial) >= NEWEST_KEPT;
+        (is_abandoned || pressure == Pressure::Severe).then(|| (id, Arc::clone(queue)))
     }
 }
 
 impl Shard {
-    /// Collects unused queues if the broker or `tenant` is short of memory.
+    /// Collects unused queues and partitions if the broker or `tenant` is short of memory.
     #[inline]
     pub(crate) fn reclaim(&mut self, now: MonoTime, tenant: TenantId, effects: &mut Vec<Effect>) {
         if self.overhead.has_tenancy || self.registry.overhead().pressure().is_some() {
@@ -175,17 +204,43 @@ impl Shard {
         if self.reclaimer.repeat_at.take_if(|at| *at <= event.now).is_some() {
             self.reclaimer.search(event.now);
         }
-        for _ in 0..STEPS_MAX {
-            if !self.reclaimer.has_work() {
-                return;
-            }
-            if let Some(queue) = self.reclaimer.step(event.now)
+        let mut steps = limits::EXPIRE_STEP_MAX;
+        while steps > 0 && self.reclaimer.has_work() {
+            // Looking up a queue would end its hibernation, so that comes last.
+            if let Some((id, queue)) = self.reclaimer.step(event.now, &self.rings)
+                && (matches!(id, CandidateId::Partition(_)) || queue.is_disposable())
                 && let Some(key) = self.find_local_queue(event, queue.tenant().id(), queue.name())
                 && self.queues[key].shared.generation() == queue.generation()
             {
-                self.remove_queue(event, key);
+                match id {
+                    CandidateId::Queue { .. } => _ = self.remove_queue(event, key),
+                    CandidateId::Partition(ring) => self.reclaim_ring(event.now, ring, &mut steps),
+                }
                 self.publish_overhead();
             }
+            steps = steps.saturating_sub(RING_VISIT_STEPS);
+        }
+    }
+
+    /// Collects a ring if it is empty, unless a client could lose a message by that.
+    fn reclaim_ring(&mut self, now: MonoTime, key: RingId, steps: &mut usize) {
+        self.sync_ring(key);
+        let ring = &self.rings[key];
+        let queue = &self.queues[ring.queue];
+        *steps = steps.saturating_sub(ring.cursors.len());
+        // With subscribers, a partition without cursors would not keep its next push.
+        let is_kept = ring.cursors.iter().any(|it| !queue.groups[it.id].shared.is_default())
+            || is_kept_for_acks(queue, ring)
+            || queue.shared.forwards_pushes();
+        let is_idle = ring.is_idle();
+        let kept_bytes =
+            if is_idle && is_kept { self.overhead.bytes_with_cursors(ring) } else { 0 };
+        self.reclaimer.set_kept_bytes(&queue.shared, CandidateId::Partition(key), kept_bytes);
+        if is_idle
+            && !is_kept
+            && self.with_ring(key, |ring, _| ring.shrink(steps)).value == Progress::Finished
+        {
+            self.collect_ring(now, key);
         }
     }
 }

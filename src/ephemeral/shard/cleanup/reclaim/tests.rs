@@ -263,13 +263,13 @@ fn queues_in_use_are_rarely_examined_and_do_not_delay_the_others() {
     while test.registry.overhead().pressure() != Some(Pressure::Severe) {
         test.push(&format!("late.{}", test.registry.queue_count()), 1).unwrap();
     }
-    let reclaimer = &mut test.shards[0].reclaimer;
+    let Shard { reclaimer, rings, .. } = &mut test.shards[0];
     let mut steps = 0;
     for ms in 1_000..2_000 {
         let now = test.now.after_ms(ms);
         reclaimer.search(now);
         while reclaimer.has_work() {
-            assert!(reclaimer.step(now).is_none());
+            assert!(reclaimer.step(now, rings).is_none_or(|(_, queue)| !queue.is_disposable()));
             steps += 1;
         }
     }

@@ -15,6 +15,7 @@ use super::name_index::QueueKey;
 use crate::registry::SharedQueue;
 use crate::shard::Shard;
 use crate::shard::cleanup::deadlines::DeadlineKind;
+use crate::shard::cleanup::reclaim::CandidateId;
 use crate::shard::keys::{HibernatedId, QueueId};
 use crate::shard::partition::{Cursor, Ring, RingCheckpoint};
 use crate::types::GroupId;
@@ -110,7 +111,10 @@ impl Shard {
                 self.hibernated_next_shard.insert(position, group.next_shard);
             }
         }
-        let ring = queue.partitions.only().map(|ring| self.rings.remove(ring));
+        let ring = queue.partitions.only().map(|ring| {
+            self.reclaimer.remove(&queue.shared, CandidateId::Partition(ring));
+            self.rings.remove(ring)
+        });
         self.overhead.add_storage(&queue.shared, -queue.overhead_bytes());
         if let Some(ring) = &ring {
             self.overhead.remove_ring(&queue.shared, ring);

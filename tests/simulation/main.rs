@@ -19,6 +19,7 @@ mod mesh;
 mod messaging;
 mod random;
 mod requests;
+mod shortage;
 mod single_shard;
 
 /// Returns a formatted error unless the condition is true.

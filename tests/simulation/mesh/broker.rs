@@ -223,6 +223,13 @@ impl Broker {
         }
     }
 
+    /// Pauses ephemeral queues for `ms`.
+    pub(super) fn pause(&mut self, ms: u64) {
+        self.mesh.registry.set_paused(self.mesh.now, true);
+        self.sleep(ms);
+        self.mesh.registry.set_paused(self.mesh.now, false);
+    }
+
     pub(super) fn length(&self, queue: &str) -> Option<u64> {
         self.mesh.registry.peek(self.tenant, queue).map(|queue| queue.length())
     }

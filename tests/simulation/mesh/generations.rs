@@ -23,6 +23,7 @@ pub(crate) struct Generation {
     /// A step from which a group has held a partition, or all for `None`.
     pub(crate) holds: BTreeMap<(usize, Option<&'static str>), u64>,
     length: u64,
+    partitions: u64,
 }
 
 /// The history of one queue name across generations.
@@ -58,6 +59,7 @@ pub(crate) struct QueueTracker {
     stored: u64,
     /// The queue being deleted by the current event.
     pub(crate) deleting: Option<Name>,
+    pub(crate) has_collected_partition: bool,
 }
 
 impl Generation {
@@ -133,10 +135,13 @@ impl QueueTracker {
                     was_registered: Default::default(),
                     holds: BTreeMap::new(),
                     length: 0,
+                    partitions: 0,
                 });
             }
             let lifetime = history.generations.last_mut().expect("just added");
             lifetime.length = shared.length();
+            let before = std::mem::replace(&mut lifetime.partitions, shared.partitions());
+            self.has_collected_partition |= lifetime.partitions < before;
             // `large_queues` checks that an eviction ends within the limit.
             ensure!(
                 history.evicts || lifetime.length <= history.length_max,

@@ -85,6 +85,8 @@ pub(crate) struct History {
     pub(crate) pushes: Vec<PushRecord>,
     pub(crate) messages: Vec<Message>,
     pub(crate) abandoned: AbandonedPops,
+    /// Whether any queue has had `QueueHistory::offers`, so that an ack can find the lease of an offer.
+    pub(crate) has_offers: bool,
     by_id: BTreeMap<(PartitionKey, u64), usize>,
     /// Maps (generation, the broker's group index and serial) to an index into [`GROUPS`].
     positions: BTreeMap<(u64, GroupId, u32), usize>,
@@ -318,7 +320,7 @@ impl History {
         // An abandoned pop costs an attempt only if its lease ends before the requeue.
         let may_skip_attempts = unseen.expired || (unseen.leased && seen.acks_sent > 0);
         let was_leased = unseen.leased || seen.deliveries.iter().any(|delivery| !delivery.auto_ack);
-        if seen.ended.is_some() && !was_leased {
+        if seen.ended.is_some() && !was_leased && !self.has_offers {
             return violation("acked without a lease");
         }
         let Some(first) = seen.deliveries.first() else {

@@ -6,6 +6,7 @@
 
 mod abandoned;
 mod broker;
+mod cleanup;
 mod cores;
 mod delivery_rules;
 mod expiry;
@@ -34,7 +35,7 @@ use crate::{FAILURES_MAX, default_seeds, env_number};
 const SEEDS: u64 = 5_000;
 
 /// Situations that at least one seed must exercise.
-const REQUIRED_COVERAGE: [&str; 33] = [
+const REQUIRED_COVERAGE: [&str; 34] = [
     "forwarded command",
     "stalled core",
     "delete with waiters on several cores",
@@ -68,6 +69,7 @@ const REQUIRED_COVERAGE: [&str; 33] = [
     "eviction request",
     "expiry reply",
     "windows closed",
+    "partition collected early",
 ];
 
 type Coverage = BTreeMap<&'static str, u64>;

@@ -364,6 +364,7 @@ impl World {
         let lease_ms = |name: &Name| self.queues.names[name].lease_ms;
         let lease = self.queues.names.keys().map(lease_ms).min().unwrap_or(0);
         let collects = self.mesh.config.idle_ms > 0;
+        self.history.has_offers = self.queues.names.values().any(|queue| queue.offers);
         self.history.audit(lease, collects)?;
         for (&name, queue_history) in &self.queues.names {
             let mut missing = Missing::default();

@@ -14,6 +14,7 @@ use super::generations::Name;
 use super::history::{GROUPS, PartitionKey};
 use super::world::{AckTarget, Kind, PopParams, Received, World};
 use crate::random::Random;
+use crate::shortage::OverheadShortage;
 
 /// Each run uses a few of these names, which hash to different cores.
 const QUEUES: [&str; 12] = [
@@ -53,9 +54,10 @@ enum Action {
     Jump,
     Quiesce,
     Windows,
+    Shortage,
 }
 
-const WEIGHTS: [(Action, u64); 18] = [
+const WEIGHTS: [(Action, u64); 19] = [
     (Action::Push, 260),
     (Action::Pop, 305),
     (Action::Ack, 165),
@@ -74,6 +76,7 @@ const WEIGHTS: [(Action, u64); 18] = [
     (Action::Jump, 12),
     (Action::Quiesce, 12),
     (Action::Windows, 20),
+    (Action::Shortage, 8),
 ];
 
 #[derive(Debug)]
@@ -96,6 +99,7 @@ pub(crate) struct Workload {
     named_percent: u64,
     long_leases: bool,
     bounded: bool,
+    shortage: Option<OverheadShortage>,
 }
 
 fn config(random: &mut Random) -> MeshConfig {
@@ -169,6 +173,7 @@ impl Workload {
             named_percent: 40,
             long_leases: random.chance(50),
             bounded: false,
+            shortage: None,
             random,
         };
         match style {
@@ -255,6 +260,7 @@ impl Workload {
                 }
             }
         }
+        self.shortage = None;
         self.world.finish().map_err(|err| format!("end: {err}"))?;
         self.world.end((self.tenants[0], self.queues[0]))
     }
@@ -337,6 +343,10 @@ impl Workload {
         let tenant = *self.random.skewed(&self.tenants);
         let &queue = self.random.skewed(self.queues);
         let paused = self.world.mesh.registry.paused();
+        if matches!(action, Action::Quiesce | Action::Windows) {
+            // During a shortage, the commands of these checks would change what they measure.
+            self.shortage = None;
+        }
         match action {
             Action::Receive => self.receive(),
             Action::Tick => match self.core() {
@@ -363,6 +373,12 @@ impl Workload {
             Action::Windows => self.world.check_windows(),
             Action::Disconnect | Action::HalfClose => self.close_any(action),
             Action::Pause => self.pause(),
+            Action::Shortage => {
+                if self.shortage.take().is_none() {
+                    self.shortage = Some(OverheadShortage::start(&self.world.mesh.registry));
+                }
+                Ok(())
+            }
             _ if paused => {
                 if self.random.chance(50) {
                     self.world.mesh.registry.set_paused(self.world.mesh.now, false);

@@ -260,7 +260,12 @@ impl World {
         self.mesh.end_iteration(core);
         let cores = self.mesh.cores.iter();
         let stored = cores.map(|core| core.statistics().pushed).sum();
-        self.queues.poll(&self.mesh.registry, (self.step, stored))
+        self.queues.poll(&self.mesh.registry, (self.step, stored))?;
+        let is_early = self.mesh.now < MonoTime::ZERO.after_ms(self.mesh.config.idle_ms);
+        if std::mem::take(&mut self.queues.has_collected_partition) && is_early {
+            self.cover("partition collected early");
+        }
+        Ok(())
     }
 
     fn on_deferred_reply(&mut self, core: usize, deferred: DeferredReply) -> CheckResult {

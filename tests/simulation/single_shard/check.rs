@@ -53,6 +53,8 @@ impl Model {
                     self.may_collect_ring(&queue, &ring),
                     "a partition was collected that is in use: {ring:?}"
                 );
+                let is_early = ring.touched.after_ms(self.config.idle_ms) > self.now;
+                self.coverage.partition_collected_early += u64::from(is_early);
                 for (group, skipped) in queue.groups.iter_mut().zip(ring.skipped) {
                     group.earlier_skips += skipped;
                 }

@@ -20,6 +20,7 @@ use super::replies::Consumer;
 use super::settlement::AckTarget;
 use crate::ensure;
 use crate::requests::{DeferredReply, next_reply, submit};
+use crate::shortage::OverheadShortage;
 use queen_messaging::SharedMessaging;
 
 /// A pop reply that has been neither delivered nor requeued yet.
@@ -146,6 +147,22 @@ impl Simulation {
         self.now = target;
         self.model.now = target;
         Ok(())
+    }
+
+    /// Lets the broker notice a shortage of overhead, and collect what it may.
+    pub(crate) fn run_short_of_overhead(&mut self, tenant: TenantId) -> CheckResult {
+        self.run_overdue()?;
+        self.log(|| "overhead is short".to_owned());
+        let shortage = OverheadShortage::start(&self.registry);
+        self.model.is_short = true;
+        let command =
+            Command::Depth { queue: QueueName::new("unused").expect("a name"), group: None };
+        self.command(tenant, command)?;
+        // Otherwise the commands with which the model asks what is left could collect more.
+        drop(shortage);
+        self.adopt()?;
+        self.model.is_short = false;
+        self.finish()
     }
 
     fn may_collect_at(&mut self, target: MonoTime) -> bool {

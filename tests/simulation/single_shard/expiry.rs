@@ -96,7 +96,8 @@ impl Model {
             && queue.tier == Tier::Implicit
             && queue.live() == 0
             && self.waiters.iter().all(|waiter| waiter.queue_id != queue.queue_id)
-            && queue.touched.after_ms(self.config.idle_ms) <= self.now
+            && (queue.touched.after_ms(self.config.idle_ms) <= self.now
+                || (self.is_short && queue.live_groups().all(|group| queue.is_default(group))))
     }
 
     /// Collection is mandatory one idle period after the queue was last used or busy.
@@ -110,12 +111,15 @@ impl Model {
             waiter.queue_id == queue.queue_id && waiter.partition.as_ref() == Some(&ring.partition)
         });
         let mut groups = queue.groups.iter().zip(&ring.is_held);
+        let has_named_group =
+            (0..ring.is_held.len()).any(|it| ring.is_held[it] && !queue.is_default(it));
         let is_kept = groups.any(|(group, &holds)| holds && group.uses_acks && !group.holds_all);
         self.config.idle_ms > 0
             && !is_kept
             && ring.is_empty()
             && !watched
-            && ring.touched.after_ms(self.config.idle_ms) <= self.now
+            && (ring.touched.after_ms(self.config.idle_ms) <= self.now
+                || (self.is_short && !has_named_group))
     }
 
     pub(crate) fn must_collect_ring(&self, queue: &Queue, ring: &Ring) -> bool {

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use queen_ephemeral::shard::Statistics;
 use queen_ephemeral::types::{DropCounts, EffectiveOptions, Policy, QueueOptions, Tier};
-use queen_types::{MonoTime, RequestError, RequestId, TenantId};
+use queen_types::{MonoTime, QUEUE_MODE_GROUP, RequestError, RequestId, TenantId};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Config {
@@ -164,10 +164,11 @@ pub(crate) struct Coverage {
     pub(crate) waiter_served: u64,
     pub(crate) queue_collected: u64,
     pub(crate) partition_collected: u64,
+    pub(crate) partition_collected_early: u64,
 }
 
 impl Coverage {
-    pub(crate) fn by_name(&self) -> [(&'static str, u64); 13] {
+    pub(crate) fn by_name(&self) -> [(&'static str, u64); 14] {
         [
             ("lingering message read by a late group", self.lingering_read_late),
             ("autoAck message requeued", self.auto_ack_requeued),
@@ -182,6 +183,7 @@ impl Coverage {
             ("parked pop completed with messages", self.waiter_served),
             ("queue collected", self.queue_collected),
             ("partition collected", self.partition_collected),
+            ("partition collected early", self.partition_collected_early),
         ]
     }
 }
@@ -200,6 +202,8 @@ pub(crate) struct Model {
     pub(crate) highest: u64,
     pub(crate) highest_generation: Option<u64>,
     pub(crate) coverage: Coverage,
+    /// Whether overhead has been short since the last check.
+    pub(crate) is_short: bool,
     next_queue_id: u64,
 }
 
@@ -294,6 +298,10 @@ impl Queue {
         self.live_groups().find(|&group| self.groups[group].name == name)
     }
 
+    pub(crate) fn is_default(&self, group: usize) -> bool {
+        self.groups[group].name == QUEUE_MODE_GROUP
+    }
+
     /// A group exists while it holds something.
     pub(crate) fn live_groups(&self) -> impl Iterator<Item = usize> {
         (0..self.groups.len()).filter(|&group| {
@@ -335,6 +343,7 @@ impl Model {
             highest: 0,
             highest_generation: None,
             coverage: Coverage::default(),
+            is_short: false,
             next_queue_id: 0,
         }
     }

@@ -33,10 +33,11 @@ enum Action {
     Requeue,
     Pause,
     Jump,
+    Shortage,
 }
 
 /// Base frequency of each action. Each seed scales them randomly.
-const WEIGHTS: [(Action, u64); 13] = [
+const WEIGHTS: [(Action, u64); 14] = [
     (Action::Push, 300),
     (Action::Pop, 400),
     (Action::Ack, 220),
@@ -50,6 +51,7 @@ const WEIGHTS: [(Action, u64); 13] = [
     (Action::Requeue, 80),
     (Action::Pause, 6),
     (Action::Jump, 40),
+    (Action::Shortage, 10),
 ];
 
 #[derive(Debug)]
@@ -262,6 +264,7 @@ impl Workload {
                 self.simulation.requeue(at)
             }
             Action::Pause => self.simulation.release_parked(false),
+            Action::Shortage => self.simulation.run_short_of_overhead(tenant),
             Action::Jump => {
                 let idle_ms = self.simulation.config.idle_ms;
                 let ms = *self.random.pick(&[1_000, 2_000, 12_000, 70_000, idle_ms * 2 + 1_000]);

@@ -15,7 +15,7 @@ use queen_ephemeral::registry::GroupScope;
 use queen_ephemeral::types::{
     Ack, AckItem, AckStatus, Command, MessageId, Pop, Popped, Push, Reply,
 };
-use queen_types::{GroupName, PartitionName, RequestError, RequestId};
+use queen_types::{GroupName, PartitionName, QUEUE_MODE_GROUP, RequestError, RequestId};
 
 use self::oracle::{Mode, Name, Options, Oracle, Room, Shortage};
 use super::Coverage;
@@ -28,13 +28,13 @@ use crate::{FAILURES_MAX, default_seeds, env_number};
 const SEEDS: u64 = 400;
 const STEPS: usize = 300;
 const ROOMS: [Room; 4] = ["a", "Default", "b", "c"];
-const GROUPS: [Name; 6] = ["g0", "g1", "g2", "g3", "g4", "g5"];
+const GROUPS: [Name; 6] = [QUEUE_MODE_GROUP, "g1", "g2", "g3", "g4", "g5"];
 
 /// All payloads have this size, so that limits in bytes are limits in messages.
 const PAYLOAD_BYTES: u64 = 100;
 const QUEUE_MESSAGES: u64 = 12;
 
-const REQUIRED_COVERAGE: [&str; 16] = [
+const REQUIRED_COVERAGE: [&str; 17] = [
     "expiry",
     "eviction",
     "skip for the queue",
@@ -44,6 +44,7 @@ const REQUIRED_COVERAGE: [&str; 16] = [
     "cursor expired",
     "cursor deleted for overhead",
     "partition collected",
+    "partition collected early",
     "queue deleted for memory",
     "full queue",
     "full broker",

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use queen_ephemeral::types::Depth;
-use queen_types::MonoTime;
+use queen_types::{MonoTime, QUEUE_MODE_GROUP};
 
 use crate::mesh::Coverage;
 use crate::mesh::broker::IDLE_MS;
@@ -313,13 +313,15 @@ impl Oracle {
     fn cause_of_release(&self, name: Name, room: Option<Room>) -> Option<&'static str> {
         let group = &self.groups[name];
         let is_abandoned = self.abandoned_at(group, room) <= self.now;
-        let is_idle = room.is_some()
-            && group.pops[&room].after_ms(IDLE_MS) <= self.now
+        let is_empty = room.is_some()
             && self.messages.values().all(|it| Some(it.room) != room || it.payload.is_unique());
+        let is_idle = is_empty && group.pops[&room].after_ms(IDLE_MS) <= self.now;
+        let is_dispensable = is_empty && name == QUEUE_MODE_GROUP && group.mode != Mode::Ack;
         let causes = [
             (self.has_expired(group, room), "cursor expired"),
             (self.shortage.overhead && is_abandoned, "cursor deleted for overhead"),
             (is_idle, "partition collected"),
+            (self.shortage.overhead && is_dispensable, "partition collected early"),
         ];
         causes.into_iter().find(|(applies, _)| *applies).map(|(_, cause)| cause)
     }
@@ -388,10 +390,17 @@ impl Oracle {
 
     /// Rule 15.
     pub(super) fn remove_queue(&mut self) {
-        assert!(!self.options.is_declared && self.last_use.after_ms(IDLE_MS) <= self.now);
+        // A queue that no named group reads may go at any age once it is empty.
+        let is_disposable =
+            self.unexpired() == 0 && self.groups.keys().all(|&it| it == QUEUE_MODE_GROUP);
+        let is_idle = self.last_use.after_ms(IDLE_MS) <= self.now;
+        assert!(
+            !self.options.is_declared && (is_idle || (is_disposable && self.shortage.overhead))
+        );
         if self.unexpired() > 0 {
             assert!(self.shortage.broker || self.shortage.overhead);
-            assert!(self.groups.values().all(|it| it.mode != Mode::Ack));
+            let mut named = self.groups.iter().filter(|&(&name, _)| name != QUEUE_MODE_GROUP);
+            assert!(named.all(|(_, it)| it.mode != Mode::Ack));
             self.cover("queue deleted for memory");
         }
         self.messages.clear();

@@ -1,13 +1,14 @@
-//! Tests of the early collection of queues, on two shards with the smallest limit on overhead.
+//! Tests of the early collection of queues and partitions, on two shards with the smallest limit on overhead.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::api::read_declaration;
 use crate::registry::{Pressure, QueueRegistry, RegistryConfig, Removal};
 use crate::routing;
 use crate::shard::{Effect, Shard, ShardSettings};
-use crate::types::{Command, Configure, Grant, Incarnation, Pop, Push, Reply};
+use crate::types::{Command, Grant, Incarnation, Pop, Push, Reply};
 use queen_types::{
     DEFAULT_PARTITION, GroupName, MonoTime, PartitionName, QUEUE_MODE_GROUP, QueueName,
     RequestError, RequestId, TenantId,
@@ -38,6 +39,20 @@ fn messages(queue: &str, count: usize) -> Push<'_> {
     }
 }
 
+fn pop<'a>(queue: &'a str, group: &'a str) -> Pop<'a> {
+    Pop {
+        queue: name(queue),
+        partition: None,
+        group: GroupName::new(group).unwrap(),
+        batch: 1,
+        wait_ms: None,
+        since: None,
+        gaps: false,
+        transient: false,
+        auto_ack: true,
+    }
+}
+
 impl Test {
     fn new(has_tenancy: bool) -> Test {
         let config = RegistryConfig {
@@ -63,14 +78,15 @@ impl Test {
         Test { shards, registry, tenant: TenantId::DEFAULT, now: MonoTime::ZERO, inboxes: 0 }
     }
 
-    fn owner(&self, queue: &str) -> u16 {
-        routing::owner(self.tenant, queue, DEFAULT_PARTITION, 2)
-    }
-
     /// Runs a command, and then the work that is due on both shards. Each takes 50 µs.
     fn call(&mut self, queue: &str, mut command: Command<'_>) -> Result<(), RequestError> {
         self.now = MonoTime::from_us(self.now.as_us() + 50);
-        let (now, owner) = (self.now, self.owner(queue));
+        let partition = match &command {
+            Command::Push(Push { partition, .. })
+            | Command::Pop(Pop { partition: Some(partition), .. }) => partition.as_str(),
+            _ => DEFAULT_PARTITION,
+        };
+        let (now, owner) = (self.now, routing::owner(self.tenant, queue, partition, 2));
         let request_id = RequestId { request: now.as_us(), ..RequestId::part(0, 0) };
         let mut effects = Vec::new();
         self.shards[usize::from(owner)].apply(
@@ -103,22 +119,16 @@ impl Test {
         }
     }
 
+    fn declare(&mut self, queue: &str) {
+        self.call(queue, Command::Configure(read_declaration(queue, "{}").unwrap())).unwrap();
+    }
+
     fn push(&mut self, queue: &str, count: usize) -> Result<(), RequestError> {
         self.call(queue, Command::Push(messages(queue, count)))
     }
 
     fn pop(&mut self, queue: &str, group: &str, wait_ms: Option<u64>, auto_ack: bool) {
-        let pop = Pop {
-            queue: name(queue),
-            partition: None,
-            group: GroupName::new(group).unwrap(),
-            batch: 1,
-            wait_ms,
-            since: None,
-            gaps: false,
-            transient: false,
-            auto_ack,
-        };
+        let pop = Pop { wait_ms, auto_ack, ..pop(queue, group) };
         self.call(queue, Command::Pop(pop)).unwrap();
     }
 
@@ -130,6 +140,20 @@ impl Test {
             self.push(&inbox, 1).unwrap_or_else(|err| panic!("{inbox}: {err}"));
             self.inboxes += 1;
         }
+    }
+
+    /// Pushes a reply to a partition of `replies`, and pops it.
+    fn reply_in(&mut self, partition: &str, group: &str) -> Result<(), RequestError> {
+        let partition = PartitionName::new(partition).unwrap();
+        let push = Push { partition: partition.clone(), ..messages("replies", 1) };
+        self.call("replies", Command::Push(push))?;
+        let pop = Pop { partition: Some(partition), ..pop("replies", group) };
+        self.call("replies", Command::Pop(pop))
+    }
+
+    fn has_partition(&self, partition: &str) -> bool {
+        let mut rings = self.shards.iter().flat_map(|shard| shard.rings.iter());
+        rings.any(|(_, ring)| *ring.partition == *partition)
     }
 
     fn advance(&mut self, ms: u64) {
@@ -163,12 +187,82 @@ fn oldest_inboxes_make_room_only_under_pressure() {
 }
 
 #[test]
+fn oldest_partitions_make_room_and_busy_ones_stay() {
+    for has_tenancy in [false, true] {
+        let mut test = Test::new(has_tenancy);
+        for number in 0..REQUESTS {
+            if number % 500 == 0 {
+                assert_eq!(test.has_partition("busy"), number > 0);
+                test.reply_in("busy", QUEUE_MODE_GROUP).unwrap();
+            }
+            test.reply_in(&number.to_string(), QUEUE_MODE_GROUP).unwrap();
+        }
+        let kept = [0, REQUESTS / 2, REQUESTS - 500].map(|it| test.has_partition(&it.to_string()));
+        assert_eq!(kept, [false, false, true]);
+        test.shards.iter().for_each(Shard::check);
+    }
+}
+
+#[test]
+fn partitions_of_a_queue_with_subscribers_are_kept() {
+    let mut test = Test::new(false);
+    test.declare("replies");
+    test.reply_in("a", QUEUE_MODE_GROUP).unwrap();
+    let tenant = test.registry.tenant(test.tenant).unwrap();
+    let home =
+        &mut test.shards[usize::from(routing::owner(test.tenant, "replies", DEFAULT_PARTITION, 2))];
+    let subscriber = home.attach(test.now, &tenant, "replies", &mut Vec::new()).unwrap();
+    for has_subscribers in [true, false] {
+        subscriber.set_forwards_pushes(has_subscribers);
+        test.request(REQUESTS / 2);
+        assert_eq!(test.has_partition("a"), has_subscribers);
+    }
+}
+
+#[test]
+fn error_names_empty_partitions_only_while_they_hold_the_memory() {
+    for has_tenancy in [false, true] {
+        let mut test = Test::new(has_tenancy);
+        let error = (0..).find_map(|it: u32| test.reply_in(&it.to_string(), "named").err());
+        assert!(error.unwrap().to_string().contains("empty partitions"));
+
+        test.advance(IDLE_MS);
+        // Deadlines are processed in slices.
+        (0..100).for_each(|_| test.advance(1));
+        let error = (0..).find_map(|it: u32| test.push(&it.to_string(), 1_000).err());
+        assert!(error.unwrap().to_string().contains("consume messages"));
+    }
+}
+
+#[test]
+fn one_event_frees_a_bounded_number_of_partitions_and_lingering_messages() {
+    let mut test = Test::new(false);
+    test.declare("replies");
+    let partition = PartitionName::new("large").unwrap();
+    let push = Push { partition: partition.clone(), ..messages("replies", 3_900) };
+    test.call("replies", Command::Push(push)).unwrap();
+    let pop = Pop { partition: Some(partition), batch: 3_900, ..pop("replies", QUEUE_MODE_GROUP) };
+    test.call("replies", Command::Pop(pop)).unwrap();
+    (0..2_000).for_each(|it| test.reply_in(&it.to_string(), QUEUE_MODE_GROUP).unwrap());
+
+    test.registry.overhead().add_storage(8 << 20);
+    let now = test.now.after_ms(10);
+    for shard in &mut test.shards {
+        shard.reclaimer.search(now);
+        while shard.reclaimer.has_work() {
+            let (rings, messages) = (shard.rings.len(), shard.linger.total().messages);
+            shard.run_due(now, &mut Vec::new());
+            assert!(rings - shard.rings.len() <= 128);
+            assert!(messages - shard.linger.total().messages < 3_950);
+        }
+        assert_eq!(shard.rings.len(), 0);
+    }
+}
+
+#[test]
 fn queues_in_use_are_kept() {
     let mut test = Test::new(false);
-    let options = Default::default();
-    let configure =
-        Configure { queue: name("declared"), options, options_as_sent: "{}".into(), stored: false };
-    test.call("declared", Command::Configure(configure)).unwrap();
+    test.declare("declared");
     test.push("unread", 1).unwrap();
     test.push("leased", 1).unwrap();
     test.pop("leased", QUEUE_MODE_GROUP, None, false);
@@ -292,17 +386,8 @@ fn queue_that_nobody_has_read_is_deleted_only_when_memory_is_short() {
 fn cursor_that_is_held_by_name_and_by_wildcard_counts_as_one_removal() {
     let mut test = Test::new(false);
     test.pop("room", "visitor", None, true);
-    let pop = Pop {
-        queue: name("room"),
-        partition: PartitionName::new(DEFAULT_PARTITION).ok(),
-        group: GroupName::new("visitor").unwrap(),
-        batch: 1,
-        wait_ms: None,
-        since: None,
-        gaps: false,
-        transient: false,
-        auto_ack: true,
-    };
+    let partition = PartitionName::new(DEFAULT_PARTITION).ok();
+    let pop = Pop { partition, ..pop("room", "visitor") };
     test.push("room", 2).unwrap();
     test.call("room", Command::Pop(pop)).unwrap();
     test.advance(2 * IDLE_MS);

@@ -135,3 +135,23 @@ fn requests_fail_without_a_database() {
         delete(&broker, &id).expect(503);
     }
 }
+
+#[test]
+fn declaration_makes_room_under_a_lowered_limit_on_queues() {
+    let database = Database::create();
+    let broker = broker_on(&database).set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1).start();
+    wait_until_connected(&broker);
+    let inboxes = ["a", "b", "c", "d"].map(|name| broker.queue_named(name));
+    inboxes.iter().for_each(|inbox| _ = inbox.push(&[json!("late")]));
+    put(&broker, &tenant(1), &json!({"maxQueues": 3})).expect(200);
+
+    let declared = broker.queue_named("declared");
+    eventually_within(WAIT_TIMEOUT, "the inboxes are abandoned", || {
+        declared.try_configure(json!({})).status < 300
+    });
+    assert_eq!(inboxes.iter().filter(|inbox| inbox.row().is_some()).count(), 2);
+    let dropped = r#"queen_ephemeral_dropped_total{cause="abandoned"}"#;
+    eventually_within(WAIT_TIMEOUT, "the shards free the messages", || {
+        broker.sample(dropped) == 2.0
+    });
+}

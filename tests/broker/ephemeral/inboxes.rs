@@ -1,5 +1,7 @@
 //! Request/reply with a new inbox for each request, on a broker with little memory.
 
+use std::ops::Range;
+
 use serde_json::json;
 
 use crate::support::{Broker, BrokerBuilder, Client, Response};
@@ -26,6 +28,52 @@ fn used_inboxes_never_fill_the_broker() {
         assert_eq!(client.get(&pop).expect(200)["messages"][0]["payload"], number);
     }
     broker.queue("bystander").push(&vec![json!(1); 5_000]);
+}
+
+/// Sends a reply through each partition of the queue `replies`. Returns the first error.
+fn reply_in_partitions(
+    client: &mut Client,
+    numbers: Range<usize>,
+    query: &str,
+) -> Option<Response> {
+    for number in numbers.clone() {
+        let push = json!({"queue": "replies", "partition": number.to_string(), "messages": [{"payload": 1}]});
+        client.send("POST", PUSH, Some(push.to_string().as_bytes()));
+        let pop = format!("/api/v1/ephemeral/pop?queue=replies&partition={number}&{query}");
+        client.send("GET", &pop, None);
+    }
+    let responses = Vec::from_iter((0..2 * numbers.len()).map(|_| client.read()));
+    responses.into_iter().find(|response| response.status >= 300)
+}
+
+#[test]
+fn used_partitions_never_fill_the_broker() {
+    let broker = small_broker();
+    broker.queue_named("replies").configure(json!({}));
+    let (mut client, bystander) = (broker.client(), broker.queue("bystander"));
+    // About 8,000 partitions fit.
+    for first in (0..16_000).step_by(100) {
+        let error = reply_in_partitions(&mut client, first..first + 100, "autoAck=true");
+        assert_eq!(error.map(|it| it.text().to_owned()), None);
+        bystander.push(&[json!(1)]);
+    }
+}
+
+#[test]
+fn partitions_of_a_named_group_fill_the_broker_visibly() {
+    let broker = small_broker();
+    let mut client = broker.client();
+    let error = (0..16_000).step_by(100).find_map(|first| {
+        reply_in_partitions(&mut client, first..first + 100, "autoAck=true&group=g")
+    });
+    let error = error.unwrap().expect(503);
+    let item = client.get("/api/v1/activity/attention").expect(200)["items"][0].take();
+    for text in [error, item].map(|it| it.to_string()) {
+        assert!(
+            text.contains("partitions hold the memory") && text.contains("without a group"),
+            "{text}"
+        );
+    }
 }
 
 #[test]

@@ -5,12 +5,13 @@ use serde_json::json;
 use super::scenarios::{publish, scenarios};
 use crate::support::queue::numbers;
 use crate::support::session::with;
-use crate::support::{Broker, Queue};
+use crate::support::{Broker, Queue, eventually};
 
 scenarios! {
     publish_creates_no_queue,
     publish_passes_a_full_queue_and_reaches_no_group,
     invalid_publishes_are_rejected,
+    subscriber_keeps_its_queue_from_expiring,
     pop_as_a_subscriber_names_the_alternatives,
 }
 
@@ -32,6 +33,21 @@ fn publish_passes_a_full_queue_and_reaches_no_group(broker: &Broker, queue: &Que
         assert_eq!(session.payloads(subscriber, 2), ["http", "session"]);
         assert_eq!(queue.pop_payloads("group=g&batch=9&autoAck=true"), stored);
     }
+}
+
+fn subscriber_keeps_its_queue_from_expiring(broker: &Broker, queue: &Queue) {
+    let mut session = broker.session();
+    let subscriber = session.subscribe(&queue.name, json!({"credit": 9}));
+    queue.configure(json!({"queueExpiresMs": 100}));
+    let unused = broker.queue("unused");
+    unused.configure(json!({"queueExpiresMs": 400}));
+    eventually("several periods have passed", || unused.row().is_none());
+
+    publish(queue, &[1]);
+    assert_eq!(session.payloads(subscriber, 1), [1]);
+    assert_eq!(queue.row().unwrap()["tier"], "declared");
+    drop(session);
+    eventually("the queue has expired", || queue.row().is_none());
 }
 
 fn invalid_publishes_are_rejected(broker: &Broker, queue: &Queue) {

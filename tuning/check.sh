@@ -6,7 +6,7 @@
 #
 #   --pin LIST, --shards N  the CPU layout (default: QUEEN_PIN and QUEEN_SHARDS, else the layout
 #                           of the running broker; `queen cpus --all` prints that of `auto`)
-#   --pid PID               the broker to inspect (default: a process named queen)
+#   --pid PID               the broker to inspect (default: the first queen process with a shard thread)
 #   --max-connections N     as QUEEN_MAX_CONNECTIONS
 #   --root DIR              inspects DIR/proc and DIR/sys instead of this machine
 #   --fixes                 prints the changes for apply.sh: class, name, path, new value
@@ -192,17 +192,16 @@ check_machine() {
   fi
 }
 
-# Find brokers and irqbalance by process name.
-brokers=() irqbalance=""
+# Commands such as `queen reply` have the broker's process name, but no shard thread.
+irqbalance=""
 for file in "$root"/proc/[0-9]*/comm; do
   read_value "${file#"$root"}" || continue
   file=${file%/comm}
   case $value in
-    queen) brokers+=("${file##*/}") ;;
+    queen) if [ -z "$pid" ] && grep -qs '^shard-' "$file"/task/*/comm; then pid=${file##*/}; fi ;;
     irqbalance) irqbalance=${file##*/} ;;
   esac
 done
-if [ -z "$pid" ] && [ ${#brokers[@]} -gt 0 ]; then pid=${brokers[0]}; fi
 
 # `pins` has one CPU per shard, or - if it is not pinned. `engine` has the engine's CPUs.
 pins="" engine="" source=""

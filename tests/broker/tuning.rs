@@ -361,6 +361,25 @@ fn misconfiguration_is_reported() {
 }
 
 #[test]
+fn client_process_is_not_taken_for_the_broker() {
+    let client = [("proc/5/comm", "queen"), ("proc/5/task/5/comm", "queen")];
+    let host = FakeHost::new(&client);
+    let report = stdout_of(&run("check.sh", &["--root", host.path()]), 0);
+    assert!(!report.contains("broker 5"), "{report}");
+
+    let host = misconfigured_host();
+    fs::create_dir_all(host.0.join("proc/5/task/5")).expect("create directory");
+    for (path, text) in client {
+        fs::write(host.0.join(path), text).expect("write file");
+    }
+    let report = stdout_of(&run("check.sh", &["--root", host.path()]), 1);
+    assert!(report.contains("pins: broker 7"), "{report}");
+    let arguments = ["--dry-run", "--interrupts", "--root", host.path()];
+    let report = stdout_of(&run("apply.sh", &arguments), 0);
+    assert!(report.contains("smp_affinity_list | 0-33 -> 0-32"), "{report}");
+}
+
+#[test]
 fn numa_nodes_of_one_socket_are_accepted() {
     for (socket, level) in [("0", "note"), ("1", "warn")] {
         let host = FakeHost::new(&[

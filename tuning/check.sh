@@ -5,7 +5,8 @@
 #   bash tuning/check.sh [--pin LIST --shards N] [--pid PID] [--max-connections N]
 #
 #   --pin LIST, --shards N  the CPU layout (default: QUEEN_PIN and QUEEN_SHARDS, else the layout
-#                           of the running broker; `queen cpus --all` prints that of `auto`)
+#                           of the running broker). For the layout of `auto` in the service, run
+#                           `taskset -c 0-1023 queen cpus --all`
 #   --pid PID               the broker to inspect (default: the first queen process with a shard thread)
 #   --max-connections N     as QUEEN_MAX_CONNECTIONS
 #   --root DIR              inspects DIR/proc and DIR/sys instead of this machine

@@ -125,6 +125,23 @@ fn limits_match_the_broker() {
     assert_eq!(unit_data, format!("/var/lib/{}", value(&unit, "StateDirectory=")));
 }
 
+/// A shell's affinity mask excludes isolated CPUs, which changes the layout.
+#[test]
+fn guides_print_the_layout_with_the_affinity_of_the_service() {
+    let taskset = format!("taskset -c {} ", value(&text("queen.service"), "CPUAffinity"));
+    for path in [
+        "tuning/README.md",
+        "tuning/check.sh",
+        "docs/operations/load-testing.md",
+        "docs/reference/configuration.md",
+    ] {
+        let page = fs::read_to_string(project_root().join(path)).expect("read page");
+        for (start, _) in page.match_indices("queen cpus --all") {
+            assert!(page[..start].ends_with(&taskset), "{path} omits `{taskset}`");
+        }
+    }
+}
+
 /// The CPUs of a list such as `0,2-5`.
 fn cpus(list: &str) -> Vec<u32> {
     let number = |text: &str| text.parse::<u32>().expect("a CPU");

@@ -1,7 +1,18 @@
 // calls over HTTP, one request each, to workers on sessions
 import exec from "k6/execution";
 import { Counter, Trend } from "k6/metrics";
-import { CONNECTIONS, RECORDS, SECONDS, callService, expect, finished, load, prepareRun, role } from "./shared/wire.js";
+import {
+  CONNECTIONS,
+  RECORDS,
+  SECONDS,
+  callService,
+  elapsedMs,
+  expect,
+  finished,
+  load,
+  prepareRun,
+  role,
+} from "./shared/wire.js";
 
 export { rejectFlags as default } from "./shared/wire.js";
 
@@ -23,9 +34,9 @@ export function call() {
   const end = Date.now() + SECONDS * 1000;
   for (let n = 0; n === 0 || Date.now() < end; n += 1) {
     const request = { user, n, records: RECORDS };
-    const sent = Date.now();
+    const sent = elapsedMs();
     const reply = callService(SERVICES[(user + n) % SERVICES.length], request);
-    ROUND_TRIP.add(Date.now() - sent);
+    ROUND_TRIP.add(elapsedMs() - sent);
     if (!expect("reply matches request", JSON.stringify(reply) === JSON.stringify(request))) {
       throw new Error(`request ${JSON.stringify(request)}, reply ${JSON.stringify(reply)}`);
     }

@@ -11,7 +11,7 @@ use queen_test_support::{BrokerBuilder, eventually};
 
 use crate::{
     broker_with_authentication, every_scenario, launcher_command, queue_count, read_write_token,
-    repo_root, run, text, timed_command,
+    repo_root, run, run_load, text, timed_command,
 };
 
 /// Installs missing tools, and returns the `PATH` that has both.
@@ -57,7 +57,7 @@ fn assert_scripts_pass(tool: &str) {
     let is_selected = |(other, name): &(&str, String)| *other == tool && name != "request_route";
     for (_, name) in every_scenario().into_iter().filter(is_selected) {
         let mut command = tool_command(tool, &script_path(tool, &name), &broker.url());
-        let (stdout, _) = run(command.env("QUEEN_TOKEN", read_write_token()), 0);
+        let stdout = run_load(tool, command.env("QUEEN_TOKEN", read_write_token()));
         let evidence = if tool == "wrk" { "\nresult: ok\n" } else { "roles_finished" };
         assert!(stdout.contains(evidence), "{name}: {stdout}");
         assert_eq!(queue_count(&broker), 0, "{name}");

@@ -91,6 +91,28 @@ fn run(command: &mut Command, status: i32) -> (String, String) {
     (stdout, stderr)
 }
 
+/// Like `run` for a command that must succeed. If it runs k6, also checks that the latencies are
+/// not rounded to milliseconds.
+#[track_caller]
+fn run_load(tool: &str, command: &mut Command) -> String {
+    if tool != "k6" {
+        return run(command, 0).0;
+    }
+    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("k6-{}", uuid::Uuid::new_v4()));
+    let (stdout, _) = run(command.env("K6_SUMMARY_EXPORT", &path), 0);
+    let summary = fs::read_to_string(&path).expect("read summary");
+    fs::remove_file(&path).expect("remove summary");
+    let summary: serde_json::Value = serde_json::from_str(&summary).expect("parse summary");
+    let trends = ["round_trip", "heartbeat_delivery"].map(|name| &summary["metrics"][name]);
+    assert!(trends.iter().any(|trend| trend.is_object()), "{summary}");
+    for trend in trends.into_iter().filter(|trend| trend.is_object()) {
+        // Unlike the percentiles, the maximum is not interpolated.
+        let max_ms = trend["max"].as_f64().expect("a latency");
+        assert!(max_ms.fract() > 0.0, "{command:?}: {trend}");
+    }
+    stdout
+}
+
 fn scenarios(tool: &str, extension: &str) -> BTreeSet<String> {
     let dir = repo_root().join("loadtest").join(tool);
     let entries = fs::read_dir(dir).expect("scripts");
@@ -148,7 +170,8 @@ fn workers_are_started_with_the_token_and_tenant() {
     assert!(stderr.contains("the workers cannot use"), "{stderr}");
     for tool in ["wrk", "k6"] {
         let mut command = scenario(tool, "request_route", &arguments);
-        let (stdout, _) = run(command.args(["--threads", "4", "--token", &read_write_token()]), 0);
+        let stdout =
+            run_load(tool, command.args(["--threads", "4", "--token", &read_write_token()]));
         assert!(stdout.contains("2, workers of each: 2, slots per worker: 2\n"), "{stdout}");
     }
     let authorization = token::bearer("read-write", "test");

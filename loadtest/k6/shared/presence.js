@@ -7,6 +7,7 @@ import {
   POLL_TIMEOUT_MS,
   SECONDS,
   configure,
+  elapsedMs,
   expect,
   finished,
   get,
@@ -58,7 +59,7 @@ export function pushHeartbeats(run) {
     if (early > 0) {
       sleep(early / 1000);
     }
-    push(queueName(QUEUE), [{ n, at: Date.now(), user: `user-${n % 100}` }], `room-${n % rooms}`);
+    push(queueName(QUEUE), [{ n, at: elapsedMs(), user: `user-${n % 100}` }], `room-${n % rooms}`);
   }
   finished();
 }
@@ -79,7 +80,7 @@ export function receiveHeartbeats(run) {
       const room = payload.n % rooms;
       expect("heartbeats arrive in order", partition === `room-${room}` && payload.n === next[room]);
       next[room] = payload.n + rooms;
-      DELIVERY.add(Date.now() - payload.at);
+      DELIVERY.add(elapsedMs() - payload.at);
     }
     count += messages.length;
   }

@@ -10,6 +10,7 @@ import {
   SECONDS,
   ack,
   configure,
+  elapsedMs,
   expect,
   finished,
   get,
@@ -59,10 +60,10 @@ export function requestByPushAndPop(run) {
   const inbox = queueName(`inbox-${exec.vu.idInTest}`);
   const end = Date.now() + SECONDS * 1000;
   for (let n = 0; n === 0 || Date.now() < end; n += 1) {
-    const sent = Date.now();
+    const sent = elapsedMs();
     push(queueName(REQUESTS), [{ replyTo: inbox, n, records: RECORDS }], partitionFor(n));
     const replies = pop(inbox, { wait: true, timeout: POLL_TIMEOUT_MS, autoAck: true });
-    ROUND_TRIP.add(Date.now() - sent);
+    ROUND_TRIP.add(elapsedMs() - sent);
     const isExpected = replies.length === 1 && replies[0].payload.square === n * n;
     if (!expect("reply matches request", isExpected)) {
       throw new Error(`${inbox}: request ${n}, replies ${JSON.stringify(replies)}`);
@@ -109,12 +110,12 @@ export function requestBySession(run) {
   let isDone = false;
   const name = serviceOf(exec.scenario.iterationInTest % RESPONDERS);
   const call = (session, id, payload) => {
-    sent = Date.now();
+    sent = elapsedMs();
     session.send({ type: CALL, flags: WAIT_FLAG, name, id, value: POLL_TIMEOUT_MS, payload });
   };
   runSession(RUN_TIMEOUT_MS, [], (frame, session) => {
     if (frame.type === REPLY && !isDone) {
-      ROUND_TRIP.add(Date.now() - sent);
+      ROUND_TRIP.add(elapsedMs() - sent);
       expect("reply matches request", frame.id === n && frame.payload.square === n * n);
       REPLIES.add(1);
       n += 1;

@@ -45,6 +45,16 @@ export const POLL_TIMEOUT_MS = CONNECTIONS > 1000 ? 60000 : 20000;
 // The result of `prepareRun`. Each virtual user has its own copy of this module.
 let run;
 
+// Reading `exec.instance` builds an object, which takes about 20 µs, and fails while a module loads.
+let instance;
+
+// Returns the milliseconds since the start of the test, with a fraction, unlike `Date.now()`.
+// All virtual users share this clock.
+export function elapsedMs() {
+  instance ??= exec.instance;
+  return instance.currentTestRunDuration;
+}
+
 // Checks the broker and the token. `setup` must call this first, and return the result.
 export function prepareRun() {
   const metrics = http.get(`${BROKER_URL}/metrics/prometheus`);

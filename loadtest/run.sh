@@ -30,7 +30,8 @@ Broker:
   --tenant UUID       the tenant, as with QUEEN_TENANT
 
 Load:
-  --connections N     default: 16 per shard and at least 64; for k6, 4 per shard and at least 16
+  --connections N     default: 16 per shard and at least 64; for k6, 4 per shard and at least 16.
+                      For wrk, it is rounded down to a multiple of the threads
   --threads N         default: one for each CPU of the load tool
   --duration SECONDS  default: 10
   --queues N          default: 32 per shard; k6 uses that many partitions instead.
@@ -301,6 +302,8 @@ choose_load() {
   if [ -z "$threads" ]; then
     threads=$((load_cpu_count < connections ? load_cpu_count : connections))
   fi
+  # wrk gives each thread the same number of connections, and does not open the remainder.
+  if [ "$tool" = wrk ]; then connections=$((connections - connections % threads)); fi
   echo "load: $url, shards: $shards, connections: $connections, threads: $threads, duration: $duration_s s"
 }
 

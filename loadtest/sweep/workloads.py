@@ -27,14 +27,16 @@ class Result:
 
 
 def command(name, options, url, cpu_count):
-    """Returns the command of a workload, which has a thread per CPU, and the function that reads its output."""
+    """Returns the command of a workload, with at most a thread per CPU, and the function that reads its output."""
     if name in ("sessions", "fixed-rate"):
         # A session has 16 calls in progress, so fewer connections are enough.
         arguments = f"--connections {max(options.connections // 4, 1)} --threads {cpu_count} -d {options.duration}s"
         arguments += f" --rate {options.rate}" if name == "fixed-rate" else ""
         return [options.broker, "bench", "request", "--json", "--url", url, *arguments.split()], read_bench
     scenario = ["push"] if name == "pushes" else ["request_route", "--broker", options.broker]
-    arguments = f"--connections {options.connections} --duration {options.duration}"
+    # With any other number of threads, wrk would open fewer connections.
+    threads = max(count for count in range(1, cpu_count + 1) if options.connections % count == 0)
+    arguments = f"--connections {options.connections} --threads {threads} --duration {options.duration}"
     if name != "pushes":
         # Every shard count gets the same services.
         arguments += f" --queues {1 if name == 'one-service' else 2 * max(*options.shards, 2)}"

@@ -157,6 +157,14 @@ fn running_broker_is_loaded_on_every_shard() {
 }
 
 #[test]
+fn announced_connections_are_a_multiple_of_the_wrk_threads() {
+    let arguments = ["--tiny", "--connections", "7", "--threads", "4"];
+    let (stdout, _) = run(&mut scenario("wrk", "push", &arguments), 0);
+    assert!(stdout.contains("connections: 4, threads: 4,"), "{stdout}");
+    assert!(stdout.contains("4 threads and 4 connections"), "{stdout}");
+}
+
+#[test]
 fn workers_are_started_with_the_token_and_tenant() {
     const TENANT: &str = "11111111-1111-4111-8111-111111111111";
     let broker = BrokerBuilder::new(Setup::with_shards(2))

@@ -58,14 +58,40 @@ fn sweep_warns_when_cores_are_shared() {
     assert!(rows.iter().all(|row| row.ends_with("cores are shared")), "{stdout}");
 }
 
+/// Runs Python code that can import the modules of the sweep and of `bench/compare`.
+fn python(program: &str) -> Command {
+    let mut command = timed_command("python3");
+    command.args(["-c", program]).current_dir(repo_root().join("loadtest/sweep"));
+    command.env("PYTHONPATH", repo_root().join("bench/compare"));
+    command
+}
+
+#[test]
+fn sweep_opens_the_same_connections_at_every_shard_count() {
+    let program = "import cpus, main, workloads
+def measure(name, layout, options, position):
+    print('command', *workloads.command(name, options, 'url', len(layout.load))[0])
+    return workloads.Result(1, 1, 1, []), cpus.Usage(0, 0, 0)
+main.measure = measure
+main.divide = lambda program, shards: cpus.Layout(shards, 'off', [], range(14 - 2 * shards))
+main.sweep(main.read_options())";
+    let arguments = "--broker /bin/false --shards 1,3,4 --workloads pushes --chart /dev/null";
+    let (stdout, _) = run(python(program).args(arguments.split(' ')), 0);
+    assert!(stdout.contains("wrk connections: 60\n"), "{stdout}");
+    let commands = rows(&stdout, "command");
+    assert_eq!(commands.len(), 3, "{stdout}");
+    // The generator has 12, 8 and 6 CPUs.
+    for (command, threads) in commands.into_iter().zip([12, 6, 6]) {
+        assert!(command.contains(&format!("--connections 60 --threads {threads} ")), "{stdout}");
+    }
+}
+
 #[test]
 fn sweep_warnings_follow_the_cpu_time() {
     let program = "from cpus import *
 for shares in (1, 0, 0.5), (1, 0, 0.95), (0.5, 0.5, 0.5):
     print(Usage(*shares).warnings(Layout(1, '0', [0], [100000])))";
-    let mut command = timed_command("python3");
-    command.args(["-c", program]).current_dir(repo_root().join("loadtest/sweep"));
-    let (stdout, _) = run(command.env("PYTHONPATH", repo_root().join("bench/compare")), 0);
+    let (stdout, _) = run(&mut python(program), 0);
     let expected = ["[]", "['the generator is the limit']", "['a shard waited for its CPU']"];
     assert_eq!(Vec::from_iter(stdout.lines()), expected);
 }

@@ -381,6 +381,8 @@ run_k6() {
 # Runs the tool in the background, because bash defers traps while a foreground command runs.
 run_load() {
   local status=0
+  # Like wrk, k6 and the workers must bypass proxies. Builds and installations have finished by now.
+  export no_proxy='*' NO_PROXY='*'
   choose_load
   ulimit -n "$(ulimit -Hn)"
   if needs_workers; then start_workers; fi

@@ -20,6 +20,8 @@ from report import ROOT
 CLIENTS = ROOT / "bench/compare/clients"
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 HOST = "127.0.0.1"
+# For the environment of clients, so that no proxy is measured. Builds and installations may need the proxy.
+NO_PROXY = {"no_proxy": "*", "NO_PROXY": "*"}
 NATS_PY = "2.17.0"
 PYTHON_SDK = "2.6.0"
 # The Python client of pgmq, which includes its SQL.

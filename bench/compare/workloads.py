@@ -19,7 +19,7 @@ from subprocess import PIPE
 from typing import Callable
 
 import scaling
-from systems import ALL_CPUS, CLIENTS, CPUS, NATS_LIBRARIES, SCALING_CPUS, TLS, RunError, process
+from systems import ALL_CPUS, CLIENTS, CPUS, NATS_LIBRARIES, NO_PROXY, SCALING_CPUS, TLS, RunError, process
 
 PERCENTILES = (50, 90, 99)
 RATE = "round trips/s"
@@ -86,8 +86,10 @@ class Round:
         warmup_s = self.duration_s * (1 if language == "JavaScript" else 0.1)
         job = {"role": role, "url": url, "count": count, "warmup_s": warmup_s, "duration_s": self.duration_s}
         command = [*self.system.clients[language], json.dumps(job | parameters)]
-        # Both Rust libraries trust the certificates in this file.
-        env = os.environ | {"SSL_CERT_FILE": str(TLS / "cert.pem")} if url.startswith(("https:", "tls:")) else None
+        env = os.environ | NO_PROXY
+        if url.startswith(("https:", "tls:")):
+            # Both Rust libraries trust the certificates in this file.
+            env["SSL_CERT_FILE"] = str(TLS / "cert.pem")
         return process(ALL_CPUS if self.workload.shares_cpus else CPUS[-1:], command, env=env, stdout=PIPE)
 
     def read_line(self, client):

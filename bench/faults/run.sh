@@ -18,4 +18,4 @@ if [ -z "${QUEEN_TEST_PYTHON:-}" ]; then
   "$python" -m pip install --quiet --disable-pip-version-check aiohttp --editable "$here/../../clients/python"
 fi
 as_root env QUEEN_PG_BIN="$(postgresql_bin_dir)" TMPDIR="$(fast_temp_dir)" PYTHONPATH="$here/../../clients/python" \
-  "$python" -B "$here/main.py" "$@"
+  no_proxy='*' "$python" -B "$here/main.py" "$@"

@@ -13,7 +13,7 @@ from subprocess import STDOUT
 from chart import COLUMNS, draw, label
 from cpus import Sampler, divide, parse_list
 from report import ROOT, write
-from systems import HOST, TARGET, RunError, build, process
+from systems import HOST, NO_PROXY, TARGET, RunError, build, process
 from workloads import TITLES, command
 
 SAMPLE_S = 0.25
@@ -93,7 +93,7 @@ def measure(name, layout, options, position):
         log = Path(path, "load.log")
         sampler = Sampler(broker.pid, layout)
         start_s = time.monotonic()
-        with logged(layout.load, arguments, log) as load:
+        with logged(layout.load, arguments, log, env=os.environ | NO_PROXY) as load:
             while load.poll() is None:
                 show_progress(f"[{position}] {name}, shards: {layout.shards}, {time.monotonic() - start_s:.0f} s")
                 time.sleep(SAMPLE_S)

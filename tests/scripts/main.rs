@@ -34,6 +34,16 @@ fn launcher() -> PathBuf {
     repo_root().join("loadtest/run.sh")
 }
 
+/// Selects a proxy that refuses connections, so that any request through it fails.
+const UNREACHABLE_PROXY: [(&str, &str); 6] = [
+    ("http_proxy", "http://127.0.0.1:1"),
+    ("HTTP_PROXY", "http://127.0.0.1:1"),
+    ("all_proxy", "http://127.0.0.1:1"),
+    ("ALL_PROXY", "http://127.0.0.1:1"),
+    ("no_proxy", "other.invalid"),
+    ("NO_PROXY", "other.invalid"),
+];
+
 /// Runs a program under `timeout`, from outside the repository.
 fn timed_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("timeout");
@@ -188,6 +198,26 @@ fn workers_are_started_with_the_token_and_tenant() {
     eventually("the services disappear", || {
         client.get("/api/v1/ephemeral/queues").expect(200)["count"] == 0
     });
+}
+
+#[test]
+fn load_bypasses_the_proxy() {
+    let broker = BrokerBuilder::any().start();
+    // This address reaches the local host, but k6 does not exempt it as it does 127.0.0.1.
+    let url = format!("http://0.0.0.0:{}", broker.address().port());
+    for tool in ["wrk", "k6"] {
+        let mut command = scenario(tool, "request_route", &["--tiny", "--url", &url]);
+        run(command.env("PATH", direct::tool_path()).envs(UNREACHABLE_PROXY), 0);
+    }
+}
+
+#[test]
+fn build_uses_the_proxy() {
+    let mut command = launcher_command(&["wrk", "request_route"]);
+    // Bash imports this variable as the function `cargo`.
+    command.env("BASH_FUNC_cargo%%", "() { printenv http_proxy no_proxy NO_PROXY; exit 7; }");
+    let (stdout, _) = run(command.env("PATH", direct::tool_path()).envs(UNREACHABLE_PROXY), 7);
+    assert_eq!(stdout, "http://127.0.0.1:1\nother.invalid\nother.invalid\n");
 }
 
 #[test]

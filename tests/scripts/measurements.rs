@@ -1,4 +1,5 @@
-//! Runs `loadtest/sweep.sh` and `bench/tails/run.sh` briefly. No speed is asserted.
+//! Runs `loadtest/sweep.sh` and `bench/tails/run.sh` briefly, and checks that the other benchmarks
+//! bypass proxies. No speed is asserted.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +10,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use queen_test_support::eventually_within;
 
-use crate::{repo_root, run, timed_command};
+use crate::direct::tool_path;
+use crate::{UNREACHABLE_PROXY, repo_root, run, timed_command};
 
 fn script(path: &str, arguments: &str) -> Command {
     let mut command = timed_command("bash");
@@ -32,9 +34,10 @@ fn processes_with(marker: &str) -> Vec<String> {
 }
 
 #[test]
-fn sweep_reports_every_workload() {
+fn sweep_reports_every_workload_and_bypasses_the_proxy() {
     let chart = Path::new(env!("CARGO_TARGET_TMPDIR")).join("sweep.svg");
     let mut command = script("loadtest/sweep.sh", "--shards 1 --duration 1 --connections 4");
+    command.env("PATH", tool_path()).envs(UNREACHABLE_PROXY);
     let (stdout, _) = run(command.args(["--rate", "100", "--chart"]).arg(&chart), 0);
     for name in ["one-service", "many-services", "pushes", "sessions", "fixed-rate"] {
         assert!(matches!(rows(&stdout, name)[..], [row] if row.contains("/s ")), "{stdout}");
@@ -120,4 +123,27 @@ fn tails_compares_brokers() {
     let rows = rows(&stdout, "tls");
     assert_eq!(rows.len(), 2, "{stdout}");
     assert!(rows.iter().all(|row| row.contains(" handshakes/s")), "{stdout}");
+}
+
+#[test]
+fn comparison_clients_bypass_the_proxy() {
+    let program = "from types import SimpleNamespace
+from workloads import Round, Workload
+system = SimpleNamespace(clients={'Rust': ['sh', '-c', 'echo \"$no_proxy $NO_PROXY\"']})
+with Round(system, Workload('', None, [], {}), 1, True).client('', 'http://host', 1) as client:
+    print(client.stdout.read(), end='')";
+    let mut command = python(program);
+    command.current_dir(repo_root().join("bench/compare")).envs(UNREACHABLE_PROXY);
+    assert_eq!(run(&mut command, 0).0, "* *\n");
+}
+
+#[test]
+fn fault_benchmark_bypasses_the_proxy() {
+    let mut command = script("bench/faults/run.sh", "--jobs 1");
+    // Bash imports these variables as functions. `env` prints its arguments instead of starting the
+    // benchmark, and the others stand in for root and for iproute2.
+    command.env("BASH_FUNC_env%%", r#"() { echo "$@"; }"#);
+    command.env("BASH_FUNC_id%%", "() { echo 0; }").env("BASH_FUNC_ip%%", "() { :; }");
+    let (stdout, _) = run(command.env("QUEEN_TEST_PYTHON", "python3"), 0);
+    assert!(stdout.contains(" no_proxy=* python3 "), "{stdout}");
 }

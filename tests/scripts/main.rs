@@ -201,6 +201,15 @@ fn workers_are_started_with_the_token_and_tenant() {
 }
 
 #[test]
+fn url_can_have_an_ipv6_address() {
+    let broker = BrokerBuilder::any().start();
+    // Unlike ::1, an IPv4-mapped address also works in a container without IPv6 addresses.
+    let url = format!("http://[::ffff:127.0.0.1]:{}", broker.address().port());
+    run(&mut launcher_command(&["wrk", "push", "--tiny", "--url", &url]), 0);
+    assert_eq!(queue_count(&broker), 0);
+}
+
+#[test]
 fn load_bypasses_the_proxy() {
     let broker = BrokerBuilder::any().start();
     // This address reaches the local host, but k6 does not exempt it as it does 127.0.0.1.

@@ -5,7 +5,9 @@ local wire = require("wire")
 
 local broker = {}
 
-local origin = wrk.scheme .. "://" .. wrk.host .. (wrk.port and ":" .. wrk.port or "")
+-- wrk removes the brackets of an IPv6 address.
+local host = wrk.host:find(":") and "[" .. wrk.host .. "]" or wrk.host
+local origin = wrk.scheme .. "://" .. host .. (wrk.port and ":" .. wrk.port or "")
 
 local function quoted(text)
   return '"' .. text:gsub('[\\"]', "\\%0") .. '"'

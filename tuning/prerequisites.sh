@@ -110,13 +110,32 @@ postgresql_bin_dir() {
   command -v pg_config >/dev/null && [ -x "$(pg_config --bindir)/initdb" ] && pg_config --bindir
 }
 
-# Installs only the binaries. By default Debian's package would also create and start a server.
-require_postgresql() {
-  local conf=/etc/postgresql-common/createcluster.conf status=0
-  postgresql_bin_dir >/dev/null && return 0
-  apt_install postgresql-common && as_root cp -p "$conf" "$conf.orig" || return 1
-  echo 'create_main_cluster = false' | as_root tee -a "$conf" >/dev/null
-  apt_install postgresql || status=$?
-  as_root mv "$conf.orig" "$conf"
-  return "$status"
+createcluster_conf=/etc/postgresql-common/createcluster.conf
+# The comment distinguishes this line from an administrator's own setting.
+no_main_cluster='create_main_cluster = false # while queen installs PostgreSQL'
+
+restore_createcluster_conf() {
+  if grep -qsx "$no_main_cluster" "$createcluster_conf"; then
+    as_root sed -i --follow-symlinks "/^$no_main_cluster\$/d" "$createcluster_conf" ||
+      say "remove this line from $createcluster_conf: $no_main_cluster"
+  fi
 }
+
+# Installs only the binaries. By default Debian's package would also create and start a server.
+# Runs in a subshell, so that the caller keeps its traps.
+require_postgresql() (
+  conf=$createcluster_conf
+  # Also removes the line of an earlier run that was killed.
+  trap restore_createcluster_conf EXIT
+  # With a trap, the shell waits for apt-get, which needs the line until it exits.
+  trap 'exit 143' TERM HUP
+  postgresql_bin_dir >/dev/null && return 0
+  # Up to 0.7.2, an interrupted run left the line without the comment, and a copy of the original.
+  if { cat "$conf.orig" && echo 'create_main_cluster = false'; } 2>/dev/null | cmp -s - "$conf"; then
+    as_root mv "$conf.orig" "$conf" || return 1
+  fi
+  apt_install postgresql-common || return 1
+  # The last line may lack its newline.
+  [ -z "$(tail -c 1 "$conf")" ] || echo | as_root tee -a "$conf" >/dev/null
+  echo "$no_main_cluster" | as_root tee -a "$conf" >/dev/null && apt_install postgresql
+)

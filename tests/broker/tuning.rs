@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -468,4 +469,71 @@ fn undo_script_restores_settings() {
         let old = before.iter().find(|(known, _)| *known == path);
         assert_eq!(old.expect("a file").1, read(&path));
     }
+}
+
+/// Runs `require_postgresql` on the host's `createcluster.conf`, and returns its stdout. In place of
+/// the installation of the server, it prints the file's last line and runs `installation`.
+fn install_postgresql(host: &FakeHost, is_installed: bool, installation: &str) -> String {
+    let script = r#"source tuning/prerequisites.sh
+createcluster_conf=$1/createcluster.conf is_installed=$2 installation=$3
+as_root() { "$@"; }
+postgresql_bin_dir() { "$is_installed"; }
+apt_install() {
+  if [ "$1" = postgresql ]; then tail -n 1 "$createcluster_conf" && sh -c "$installation"; fi
+}
+trap 'echo "exit trap"' EXIT
+require_postgresql || echo failed
+echo continued"#;
+    // A shell cannot handle a signal that was ignored at startup, as SIGINT is in a background job.
+    let mut command = Command::new("env");
+    command.args(["--default-signal", "bash", "-c", script, "bash", host.path()]);
+    command.arg(is_installed.to_string()).arg(installation).current_dir(project_root());
+    // `kill 0` signals the process group, as a terminal does.
+    let output = command.process_group(0).output().expect("bash is installed");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+#[test]
+fn postgresql_installation_restores_createcluster_conf() {
+    for (installation, ending) in [
+        ("true", "PostgreSQL\ncontinued\nexit trap\n"),
+        ("false", "PostgreSQL\nfailed\ncontinued\nexit trap\n"),
+        ("kill -INT 0", "PostgreSQL\nexit trap\n"),
+        ("kill -TERM 0", "PostgreSQL\nexit trap\n"),
+        ("kill -HUP 0", "PostgreSQL\nexit trap\n"),
+    ] {
+        let host = FakeHost::new(&[
+            ("createcluster.conf", "ssl = on"),
+            ("createcluster.conf.orig", "# An administrator's copy"),
+        ]);
+        let before = host.files();
+        let stdout = install_postgresql(&host, false, installation);
+        assert_eq!(host.files(), before, "{installation}");
+        assert!(stdout.starts_with("create_main_cluster = false"), "{installation}: {stdout}");
+        assert!(stdout.ends_with(ending), "{installation}: {stdout}");
+    }
+}
+
+#[test]
+fn next_run_restores_createcluster_conf_after_a_kill() {
+    for original in ["ssl = on", "create_main_cluster = false"] {
+        for is_installed in [false, true] {
+            let host = FakeHost::new(&[("createcluster.conf", original)]);
+            let before = host.files();
+            install_postgresql(&host, false, "kill -KILL 0");
+            assert_ne!(host.files(), before);
+            install_postgresql(&host, is_installed, "true");
+            assert_eq!(host.files(), before, "installed: {is_installed}");
+        }
+    }
+}
+
+#[test]
+fn createcluster_conf_saved_by_an_earlier_release_is_restored() {
+    let host = FakeHost::new(&[
+        ("createcluster.conf", "ssl = on\ncreate_main_cluster = false"),
+        ("createcluster.conf.orig", "ssl = on"),
+    ]);
+    install_postgresql(&host, false, "true");
+    assert_eq!(host.files(), [(host.0.join("createcluster.conf"), "ssl = on\n".to_owned())]);
 }

@@ -13,7 +13,7 @@ source tuning/prerequisites.sh
 
 require_rust
 require_postgresql
-require_programs systemd-analyze:systemd ps:procps readelf:binutils curl python3 node:nodejs npm
+require_programs systemd-analyze:systemd ps:procps setpriv:util-linux readelf:binutils curl python3 node:nodejs npm
 require_venv
 no_proxy=${no_proxy:-${NO_PROXY:-}}
 export no_proxy=127.0.0.1${no_proxy:+,$no_proxy}
@@ -27,13 +27,13 @@ broker=
 trap 'stop_broker; rm -rf "$dir" "$installed"' EXIT
 trap 'say "failed at line $LINENO: $BASH_COMMAND"' ERR
 
-# start_broker EXECUTABLE: starts it on new data, and sets `url` and `executable`.
+with_settings=(env -i PATH="$PATH" PORT=0 QUEEN_PIN=off QUEEN_PG_BIN="$(postgresql_bin_dir)" QUEEN_DATA_DIR="$dir/data")
+
+# start_broker [WRAPPER...] EXECUTABLE: starts it, and sets `url` and `executable`.
 start_broker() {
-  executable=$(realpath "$1")
-  rm -rf "$dir/data"
+  executable=$(realpath "${*: -1}")
   : >"$dir/log"
-  env -i PATH="$PATH" PORT=0 QUEEN_PIN=off QUEEN_PG_BIN="$(postgresql_bin_dir)" QUEEN_DATA_DIR="$dir/data" \
-    "$1" 2>"$dir/log" &
+  "${with_settings[@]}" "$@" 2>"$dir/log" &
   broker=$!
   for _ in {1..1200}; do
     url=$(sed -n 's|.*dashboard=\(http://[0-9.:]*\).*|\1|p' "$dir/log")
@@ -152,7 +152,28 @@ sed -n 's/^#\([A-Z_]*\)=.*/\1/p' package/etc/queen/queen.env | while read -r set
   grep -qw "$setting" help
 done
 
-start_broker package/usr/bin/queen
+# As under systemd, the data directory belongs to the service's user, and nobody else can enter it.
+rm -rf "$dir/data"
+mkdir -m 700 "$dir/data"
+as_service=()
+if [ "$(id -u)" -eq 0 ]; then
+  chmod a+x "$installed" . package
+  chown nobody: "$dir/data"
+  as_service=(setpriv --reuid=nobody --regid="$(id -g nobody)" --clear-groups)
+else
+  say "NOTE: without root, the service and the restore run as the same user"
+fi
+queen=$PWD/package/usr/bin/queen
+start_broker "${as_service[@]}" "$queen"
 cd ../python
 run_examples ../deb/package/usr/share/doc/queen/README.md
+
+say "the restore of docs/operations/postgresql.md"
+QUEEN_URL=$url "$queen" push restored '"kept"'
+"${with_settings[@]}" "$queen" backup queen.dump
+stop_broker
+mv "$dir/data/cluster" "$dir/data/cluster.old"
+"${with_settings[@]}" "$queen" restore queen.dump
+start_broker "${as_service[@]}" "$queen"
+QUEEN_URL=$url "$queen" pop restored | grep -qx '"kept"'
 say "all artifacts work"

@@ -1,6 +1,7 @@
 //! Chooses the OS user for PostgreSQL, which cannot run as root, and runs commands as that user.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -28,9 +29,9 @@ pub(super) struct Account {
 }
 
 impl Account {
-    /// Returns the current user unless that is root. Root uses the owner (UID, GID) of an existing
-    /// cluster, then `postgres`, then `nobody`.
-    pub(super) fn choose(cluster_owner: Option<(u32, u32)>) -> Result<Account, EmbeddedError> {
+    /// Returns the current user unless that is root. Root uses `owner` (UID, GID), which must not be
+    /// root, then `postgres`, then `nobody`.
+    pub(super) fn choose(owner: Option<(u32, u32)>) -> Result<Account, EmbeddedError> {
         let uid = rustix::process::geteuid().as_raw();
         let passwd = fs::read_to_string(PASSWD_PATH).unwrap_or_default();
         if uid != 0 {
@@ -41,7 +42,7 @@ impl Account {
                 drop_privileges: false,
             });
         }
-        choose_for_root(&passwd, cluster_owner).ok_or(EmbeddedError::NoAccount)
+        choose_for_root(&passwd, owner).ok_or(EmbeddedError::NoAccount)
     }
 
     /// Builds a command that runs as this user, in its own process group so that Ctrl-C does not
@@ -83,8 +84,10 @@ impl Account {
         Ok(())
     }
 
+    /// Gives this user a file that root has created. A file of another user keeps its owner, who may
+    /// be the one that the service runs as.
     pub(super) fn chown_file(&self, file: &fs::File) -> std::io::Result<()> {
-        if self.drop_privileges {
+        if self.drop_privileges && file.metadata()?.uid() == 0 {
             std::os::unix::fs::fchown(file, Some(self.uid), Some(self.gid))?;
         }
         Ok(())
@@ -114,9 +117,8 @@ impl Account {
     }
 }
 
-fn choose_for_root(passwd: &str, cluster_owner: Option<(u32, u32)>) -> Option<Account> {
-    // A root-owned cluster is rejected later, by an error that suggests the user chosen below.
-    if let Some((uid, gid)) = cluster_owner.filter(|(uid, _)| *uid != 0) {
+fn choose_for_root(passwd: &str, owner: Option<(u32, u32)>) -> Option<Account> {
+    if let Some((uid, gid)) = owner {
         return Some(Account { name: user_name(passwd, uid), uid, gid, drop_privileges: true });
     }
     UNPRIVILEGED_USERS
@@ -160,12 +162,10 @@ mod tests {
     }
 
     #[test]
-    fn root_uses_cluster_owner() {
+    fn root_uses_the_owner() {
         let chosen = choose_for_root(PASSWD, Some((1000, 1001))).unwrap();
         assert_eq!((chosen.name.as_str(), chosen.uid, chosen.gid), ("ada", 1000, 1001));
         let chosen = choose_for_root(PASSWD, Some((4711, 7))).unwrap();
         assert_eq!((chosen.name.as_str(), chosen.uid), ("4711", 4711));
-        let chosen = choose_for_root(PASSWD, Some((0, 0))).unwrap();
-        assert_eq!(chosen.name, "postgres");
     }
 }

@@ -68,7 +68,7 @@ impl DataDir {
     /// Creates the directory if needed and locks it.
     pub(super) fn open(path: &Path) -> Result<DataDir, EmbeddedError> {
         let path = create(path)?;
-        let account = Account::choose(cluster_owner(&path))?;
+        let account = Account::choose(unprivileged_owner(&path))?;
         let lock = lock(&path, &account)?;
         let dir = DataDir { path, account, _lock: lock };
         dir.check_owner()?;
@@ -200,10 +200,12 @@ fn create(path: &Path) -> Result<PathBuf, EmbeddedError> {
     fs::canonicalize(&absolute).map_err(|err| EmbeddedError::from_io("resolving", &absolute, err))
 }
 
-/// Returns the UID and GID that own the cluster in the data directory `path`, if there is one.
-fn cluster_owner(path: &Path) -> Option<(u32, u32)> {
-    let metadata = fs::symlink_metadata(path.join(CLUSTER_NAME)).ok()?;
-    Some((metadata.uid(), metadata.gid()))
+/// Returns the UID and GID that own the cluster, or else the data directory `path`. Root does not
+/// count: its cluster is rejected later, by an error that suggests the user that was chosen.
+fn unprivileged_owner(path: &Path) -> Option<(u32, u32)> {
+    let entries = [&path.join(CLUSTER_NAME), path].map(fs::symlink_metadata);
+    let owned = entries.into_iter().flatten().find(|entry| entry.uid() != 0)?;
+    Some((owned.uid(), owned.gid()))
 }
 
 /// Acquires the lock file and writes our PID to it.

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, Write};
 use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -33,6 +33,10 @@ const ADVANCE_IDS_SQL: &str = "SELECT queen.advance_ids()";
 const DUMP_MAGIC: &[u8] = b"PGDMP";
 /// The major version that added `transaction_timeout`, which its `pg_restore` always sets.
 const TRANSACTION_TIMEOUT_VERSION: u32 = 17;
+/// Variables of libpq that the broker ignores, and that could lead the tools to another server or
+/// database. The user is the default database, and proxies route by options and by SNI.
+const IGNORED_VARIABLES: [&str; 6] =
+    ["PGSERVICE", "PGDATABASE", "PGUSER", "PGLOADBALANCEHOSTS", "PGOPTIONS", "PGSSLSNI"];
 
 /// Dumps the `queen` schema to `<path>.partial`, and renames that to `path` once it is complete and
 /// on disk.
@@ -45,6 +49,7 @@ pub(super) fn backup(config: &Config, path: &Path) -> CliResult {
     let installed = InstalledTools::find(config)?;
     let database = Database::open(config, false)?;
     let tools = installed.for_backup(database.version(installed.newest())?)?;
+    let source = database.name(tools)?;
     let mut partial = std::path::absolute(path)?;
     partial.as_mut_os_string().push(".partial");
     let cannot_create =
@@ -69,9 +74,12 @@ pub(super) fn backup(config: &Config, path: &Path) -> CliResult {
         fs::rename(&partial, path)?;
         Ok(File::open(partial.parent().expect("an absolute path"))?.sync_all()?)
     };
-    dump().inspect_err(|_| drop(fs::remove_file(&partial)))?;
+    if let Err(error) = dump() {
+        let _ = fs::remove_file(&partial);
+        return Err(failed(format!("cannot back up {source}: {error}")));
+    }
     let size = HumanBytes(file.metadata()?.len());
-    output::line(format!("Wrote {size} to {}.", path.display()))
+    output::line(format!("Wrote {size} to {} from {source}.", path.display()))
 }
 
 /// Removes the partial file of a backup that was killed. Any other file stays.
@@ -107,6 +115,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
     let database = Database::open(config, true)?;
     let server_version = database.version(installed.newest())?;
     let tools = installed.for_restore(server_version, dump_format(&file))?;
+    let target = database.name(tools)?;
     let progress =
         output::progress("{wide_bar} {bytes}/{total_bytes}, {elapsed}", file.metadata()?.len());
     let tick = || progress.set_position(position(&file));
@@ -133,14 +142,14 @@ pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
     let written = write_script();
     drop(script);
     match (written, psql.wait(&database.signals, tick)) {
-        (Ok(()), Ok(())) => output::line(format!("Restored {}.", path.display())),
+        (Ok(()), Ok(())) => output::line(format!("Restored {} to {target}.", path.display())),
         (Ok(()), Err(_)) if database.signals.interrupted() => {
             Err(failed("interrupted; either all data was restored or none, so run it again"))
         }
         // An error of `psql` comes first, because it also makes `pg_restore` fail.
         (_, Err(error)) | (Err(error), _) => Err(failed(format!(
-            "nothing was restored: {error} (a restore needs a complete backup, and a new data \
-             directory or a database without the queen schema)"
+            "nothing was restored to {target}: {error} (a restore needs a complete backup, and a \
+             new data directory or a database without the queen schema)"
         ))),
     }
 }
@@ -173,6 +182,8 @@ fn failed(error: impl ToString) -> CliError {
 /// The database to back up or restore.
 struct Database {
     options: ConnectOptions,
+    /// `None` for an external server.
+    data_dir: Option<PathBuf>,
     /// `None` for an external server, or an embedded one that a running broker manages.
     _server: Option<TemporaryServer>,
     signals: Signals,
@@ -192,14 +203,11 @@ impl Database {
             }
             DatabaseChoice::Embedded => embedded_config(config)?,
             DatabaseChoice::Server(settings) => {
-                return Ok(Database {
-                    options: connect_options(settings)?,
-                    _server: None,
-                    signals,
-                });
+                let options = connect_options(settings)?;
+                return Ok(Database { options, data_dir: None, _server: None, signals });
             }
         };
-        let data_dir = embedded.data_dir.clone();
+        let data_dir = std::path::absolute(&embedded.data_dir)?;
         let missing = || {
             failed(format!(
                 "no database in {}; set QUEEN_DATA_DIR or DATABASE_URL",
@@ -226,24 +234,40 @@ impl Database {
                 .map_err(failed)?;
         }
         let options = ConnectOptions::for_embedded(&address_in(&data_dir).ok_or_else(missing)?);
-        Ok(Database { options, _server: server, signals })
+        Ok(Database { options, data_dir: Some(data_dir), _server: server, signals })
     }
 
     /// Queries the server's major version, which `psql` of any version can do.
     fn version(&self, tools: &ClientTools) -> CliResult<u32> {
-        let arguments = ["--no-psqlrc", "--tuples-only", "--command=SHOW server_version_num"];
-        let (output, writer) = io::pipe()?;
-        let psql = Tool::spawn(self.command(tools, "psql", &arguments).stdout(writer))?;
-        psql.wait(&self.signals, || ())?;
-        let text = io::read_to_string(output)?;
-        match text.trim().parse::<u32>() {
+        let text = self.query(tools, "SHOW server_version_num")?;
+        match text.parse::<u32>() {
             Ok(number) => Ok(number / 10_000),
             Err(_) => Err(failed(format!("psql printed {text:?} instead of the server's version"))),
         }
     }
 
+    /// Names the database for the operator. Only `psql` knows its defaults, and the host it reached.
+    fn name(&self, tools: &ClientTools) -> CliResult<String> {
+        match &self.data_dir {
+            Some(dir) => Ok(format!("the embedded database in {}", dir.display())),
+            None => self.query(tools, r#"\echo database :"DBNAME" on :HOST, port :PORT"#),
+        }
+    }
+
+    /// Returns the output of a short statement or meta-command.
+    fn query(&self, tools: &ClientTools, command: &str) -> CliResult<String> {
+        let arguments = ["--no-psqlrc", "--tuples-only", "--command", command];
+        let (output, writer) = io::pipe()?;
+        let psql = Tool::spawn(self.command(tools, "psql", &arguments).stdout(writer))?;
+        psql.wait(&self.signals, || ())?;
+        Ok(io::read_to_string(output)?.trim().to_owned())
+    }
+
     fn command(&self, tools: &ClientTools, tool: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(tools.dir.join(tool));
+        for name in IGNORED_VARIABLES {
+            command.env_remove(name);
+        }
         command
             .arg("--no-password")
             .args(arguments)

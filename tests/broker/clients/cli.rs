@@ -470,10 +470,11 @@ fn backup_round_trip() {
         ("kv put n k 3", 0, ""),
         ("timer schedule q later 1h 4", 0, ""),
     ]);
+    let name = format!("the embedded database in {}", source.data().display());
     embedded(&source).run(&[
-        (&format!("backup {first}"), 0, "Wrote "),
+        (&format!("backup {first}"), 0, &format!(" to {first} from {name}.")),
         (&format!("backup {first}"), 1, "exists"),
-        (&format!("restore {first}"), 1, "nothing was restored"),
+        (&format!("restore {first}"), 1, &format!("nothing was restored to {name}:")),
     ]);
     let write = |broker: &Broker| {
         let body = br#"{"value":1,"forever":true}"#;

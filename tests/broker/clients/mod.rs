@@ -3,6 +3,7 @@
 
 mod buffered_push;
 mod cli;
+mod cli_backup;
 mod cli_bench;
 mod cli_kills;
 mod cli_operations;

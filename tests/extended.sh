@@ -5,6 +5,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh
 install_test_programs
+check_slow_test_requirements
 require_programs git pgrep:procps
 cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
 

@@ -27,6 +27,7 @@ patterns=("${@:2}")
 source tests/support/steps.sh
 export QUEEN_TEST_QUICK=${QUEEN_TEST_QUICK-${matrix_tests[*]}}
 install_test_programs
+check_slow_test_requirements
 "${cargo_test[@]}" --no-run
 
 select_tests() {

@@ -113,6 +113,10 @@ install_test_programs() {
   provide mount "the tests of a full disk" can_mount
   provide unshare "the test that hides PostgreSQL" unshare --map-root-user --mount true
   provide two_cpus "the tests of pinning" test "$(nproc)" -ge 2
+}
+
+# What only the slow tests need. tests/all.sh does not run them, so it must not report them as skipped.
+check_slow_test_requirements() {
   provide postgresql_before_17 "a restore with newer tools" has_postgresql_before_17
 }
 

@@ -122,3 +122,22 @@ fn scripts_run_every_ignored_test() {
     }
     assert_none("no script runs an ignored test; see docs/internals/contributing.md", &violations);
 }
+
+/// In CI, `tests/all.sh` fails if a requirement that it checks is missing.
+#[test]
+fn all_sh_checks_no_requirement_of_slow_tests_alone() {
+    let steps = read_text("tests/support/steps.sh");
+    let (_, function) = steps.split_once("install_test_programs() {").expect("the function");
+    let (checked, _) = function.split_once("\n}").expect("its end");
+    let needed = |prefix: &str| {
+        let lines = rust_files().into_iter().flat_map(|file| file.text.lines());
+        let lists = lines.filter_map(|line| line.trim().strip_prefix(prefix)?.strip_suffix("\"]"));
+        Vec::from_iter(lists.flat_map(|names| names.split(", ")).map(str::to_owned))
+    };
+    let by_other_tests = needed("#[ignore = \"needs ");
+    let mut violations = needed("#[ignore = \"slow; needs ");
+    violations.retain(|name| {
+        !by_other_tests.contains(name) && checked.contains(&format!(" provide {name} "))
+    });
+    assert_none("move the requirement to `check_slow_test_requirements`", &violations);
+}

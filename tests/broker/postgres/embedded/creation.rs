@@ -40,7 +40,6 @@ fn cluster_is_created_and_survives_restart() {
     let mut client = connect(&address);
     for (setting, value) in [
         ("server_encoding", "UTF8"),
-        ("lc_collate", "C"),
         ("data_checksums", "on"),
         ("listen_addresses", ""),
         ("fsync", "on"),
@@ -48,6 +47,8 @@ fn cluster_is_created_and_survives_restart() {
     ] {
         assert_eq!(show(&mut client, setting), value, "{setting}");
     }
+    let collation = "SELECT datcollate::text FROM pg_database WHERE datname = current_database()";
+    assert_eq!(client.query_one(collation, &[]).expect("one row").get::<_, &str>(0), "C");
     drop(client);
     assert_eq!(mode(&data_dir.cluster()), 0o700);
     assert_eq!(mode(&address.socket_dir), 0o700);

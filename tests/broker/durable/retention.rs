@@ -77,6 +77,8 @@ fn retention_removes_only_consumed_messages() {
     let queue = Queue::configured(json!({
         "retentionEnabled": true, "retentionSeconds": 1, "dedupWindowSeconds": 1,
     }));
+    // Retention may not yet wait for a group that appears after `slow` has acked.
+    assert!(queue.pop("fast", "").is_empty());
     for number in 1..=4 {
         queue.push("p", &[number]);
     }

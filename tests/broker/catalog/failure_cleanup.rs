@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::catalog::fixtures::{
     DATABASE_URL, WAIT_TIMEOUT, assert_unavailable, broker_on, configure, declare, has_option,
-    terminate_sessions, wait_for_option, wait_until_connected, wait_until_degraded,
+    terminate_sessions, wait_for_degraded_reason, wait_for_option, wait_until_connected,
     wait_until_disconnected, wait_until_stored,
 };
 use crate::support::data_dir::signal;
@@ -202,9 +202,7 @@ fn reports_connection_limit_and_recovers() {
     declare(&broker.queue("before"), json!({}));
     database.execute(&format!("ALTER ROLE {login} CONNECTION LIMIT 0"));
     terminate_sessions(&database);
-    eventually_within(WAIT_TIMEOUT, "health reports the connection limit", || {
-        wait_until_degraded(&broker).contains("too many connections")
-    });
+    wait_for_degraded_reason(&broker, "too many connections");
     database.execute(&format!("ALTER ROLE {login} CONNECTION LIMIT -1"));
     wait_until_connected(&broker);
     declare(&broker.queue("after"), json!({}));

@@ -61,13 +61,21 @@ pub(crate) fn wait_until_connected(broker: &Broker) {
 /// Waits for `/health` to report `degraded` and returns the reason.
 #[track_caller]
 pub(crate) fn wait_until_degraded(broker: &Broker) -> String {
+    wait_for_degraded_reason(broker, "")
+}
+
+/// Waits for a reason that contains `fragment`, and returns it. Others may come first: on a busy
+/// machine, an attempt to connect can time out.
+#[track_caller]
+pub(crate) fn wait_for_degraded_reason(broker: &Broker, fragment: &str) -> String {
     let mut last = Value::Null;
     let condition = || {
         last = health(broker);
         last["status"] == "degraded"
+            && last["reason"].as_str().unwrap_or_default().contains(fragment)
     };
     if !poll_until(WAIT_TIMEOUT, condition) {
-        panic!("not degraded: {last}");
+        panic!("not degraded for a reason with {fragment:?}: {last}");
     }
     let reason = last["reason"].as_str().unwrap_or_default();
     assert!(!reason.is_empty(), "{last}");

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::catalog::fixtures::{
     WAIT_TIMEOUT, assert_unavailable, broker_on, configure, declare, delete, has_option, health,
-    wait_until_connected, wait_until_degraded, wait_until_stored,
+    wait_for_degraded_reason, wait_until_connected, wait_until_stored,
 };
 use crate::catalog::traffic::with_traffic;
 use crate::support::data_dir::DataDir;
@@ -44,8 +44,7 @@ fn reports_full_disk_and_recovers() {
     with_traffic(&broker, &declared.name, || {
         let filler = server.data_dir().fill();
         declare_until_full(&broker);
-        let reason = wait_until_degraded(&broker);
-        assert!(reason.contains("No space left on device"), "{reason}");
+        wait_for_degraded_reason(&broker, "No space left on device");
         assert!(has_option(&declared, "maxLength", 7));
         fs::remove_file(&filler).expect("remove filler file");
         wait_until_connected(&broker);

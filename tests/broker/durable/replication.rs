@@ -1,9 +1,10 @@
 //! Brokers on a primary with a synchronous standby: no success depends on unreplicated data.
 
-use queen_postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
+use queen_postgres::{ConnectSettings, DbError, ServerRules, Session};
 use serde_json::json;
 
 use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
+use crate::postgres::sessions::server::patient_options;
 use crate::support::{Server, eventually_within, wait_until_formed};
 
 const POP: &str = "/api/v1/pop/queue/q?batch=10&autoAck=true";
@@ -86,7 +87,7 @@ fn no_session_is_opened_on_a_standby() {
     let open = |url: String| {
         let settings = ConnectSettings { database_url: Some(url), ..ConnectSettings::default() };
         let rules = ServerRules { allow_fsync_off: true, detect_pooler: false };
-        let options = ConnectOptions::parse(&settings).unwrap();
+        let options = patient_options(&settings);
         Session::open(&options, &rules, &mut || true)
     };
     // Creates the schema, which the standby could not.

@@ -1,4 +1,4 @@
 //! `queen_postgres` against real PostgreSQL binaries.
 
 mod embedded;
-mod sessions;
+pub(crate) mod sessions;

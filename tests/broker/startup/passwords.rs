@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::catalog::fixtures::{
-    DATABASE_URL, declare, durable, health, wait_until_connected, wait_until_degraded,
+    DATABASE_URL, declare, durable, health, wait_for_degraded_reason, wait_until_connected,
     wait_until_disconnected,
 };
 use crate::support::broker::free_port;
@@ -14,16 +14,19 @@ use crate::support::{Broker, BrokerBuilder, Database, encode};
 const PASSWORD: &str = "s3cret'word @:/?#%20\\\"";
 const WRONG: &str = "wr0ng'word @:/?#%20\\\"";
 
+/// The SCRAM secret of [`PASSWORD`] with one iteration. The default of 4096 can take a debug build on
+/// a busy CPU longer than its time limit for a connection.
+const SCRAM_SECRET: &str = "SCRAM-SHA-256$1:c2FsdA==$\
+    QmF0rhhZL8KhEquuitB20mcIWcn14Fv69uEo5R6ZvxU=:JoPGD9xM1wsxraDxtdPMKLbRaEIDojn4Hkkktz/fBGQ=";
+
 /// Distinctive substrings of both passwords that percent-encoding leaves unchanged.
 const FRAGMENTS: [&str; 2] = ["s3cret", "wr0ng"];
 
 /// Creates a role that requires password authentication and returns its name.
 fn login(database: &Database) -> String {
     let user = format!("{}_user", database.name());
-    let quoted = PASSWORD.replace('\'', "''");
     database.execute(&format!(
-        "SET password_encryption = 'scram-sha-256';
-         CREATE ROLE {user} LOGIN PASSWORD '{quoted}' IN ROLE with_password;
+        "CREATE ROLE {user} LOGIN PASSWORD '{SCRAM_SECRET}' IN ROLE with_password;
          GRANT CREATE ON DATABASE {} TO {user}",
         database.name()
     ));
@@ -84,8 +87,7 @@ fn failed_login_does_not_leak_password() {
     let builders = [with_url(&database, &user, WRONG), with_pg_variables(&database, &user, WRONG)];
     in_parallel(&builders, |builder| {
         let broker = with_trace_logging(builder.clone()).start();
-        let reason = wait_until_degraded(&broker);
-        assert!(reason.contains("password"), "{reason}");
+        wait_for_degraded_reason(&broker, "password");
         assert_no_leak(&broker);
     });
 }

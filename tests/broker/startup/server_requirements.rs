@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::catalog::fixtures::{
     assert_serves, assert_unavailable, broker_on, configure, declare, terminate_sessions,
-    wait_until_connected, wait_until_degraded,
+    wait_for_degraded_reason, wait_until_connected,
 };
 use crate::support::broker::free_port;
 use crate::support::poll::eventually;
@@ -25,7 +25,7 @@ fn assert_startup_fails(builder: &BrokerBuilder, fragments: &[&str]) {
 /// Asserts that health and log mention `fragment` while implicit queues keep working.
 #[track_caller]
 fn assert_degraded(broker: &Broker, fragment: &str) {
-    eventually("health reports the error", || wait_until_degraded(broker).contains(fragment));
+    wait_for_degraded_reason(broker, fragment);
     eventually("the error is logged", || broker.output().contains(fragment));
     let queue = broker.queue("served");
     assert_serves(&queue);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::thread;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use queen_postgres::{ConnectOptions, ConnectSettings, DbError, Session};
+use queen_postgres::{ConnectSettings, DbError, Session};
 use queen_tls::{AnyCertificate, provider, verifier};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, GeneralSubtree, IsCa, Issuer, KeyPair,
@@ -22,7 +22,8 @@ use x509_cert::der::{Decode, Encode};
 use x509_cert::{Certificate, Version};
 
 use super::server::{
-    Database, PASSWORD, RULES, Server, chown_to_cluster_owner, connection_error, restrict_to_owner,
+    Database, PASSWORD, RULES, Server, chown_to_cluster_owner, connection_error, patient_options,
+    restrict_to_owner,
 };
 use crate::support::eventually;
 
@@ -109,7 +110,7 @@ fn open(database: &Database, parameters: &str) -> Result<Session, DbError> {
         password: Some(PASSWORD.to_owned()),
         ..ConnectSettings::default()
     };
-    Session::open(&ConnectOptions::parse(&settings).unwrap(), &RULES, &mut || true)
+    Session::open(&patient_options(&settings), &RULES, &mut || true)
 }
 
 fn verify(database: &Database, trusted: &Identity, parameters: &str) -> Result<Session, DbError> {

@@ -7,6 +7,7 @@ use queen_postgres::{ConnectOptions, ConnectSettings, ServerRules, Session};
 
 use super::server::{
     PASSWORD, RULES, Server, TIMEOUT, catalog, connection_error, incompatible_error,
+    patient_options,
 };
 use super::store::{declare, remove};
 use crate::support::broker::free_port;
@@ -91,7 +92,7 @@ fn missing_privilege_error_suggests_grant() {
     let user = format!("poor_{}", uuid::Uuid::new_v4().simple());
     database.run(&format!("CREATE ROLE {user} LOGIN"));
     let settings = ConnectSettings { user: Some(user.clone()), ..database.settings() };
-    let target = ConnectOptions::parse(&settings).expect("valid settings");
+    let target = patient_options(&settings);
     let open = || Session::open(&target, &RULES, &mut || true);
     let reason = connection_error(open());
     assert!(reason.contains("GRANT CREATE ON DATABASE"), "{reason}");
@@ -157,7 +158,7 @@ fn connection_error_numbers_the_hosts_instead_of_naming_them() {
         port: Some(format!("{},{}", free_port(), database.server.port)),
         ..database.network_settings("stranger")
     };
-    let target = ConnectOptions::parse(&settings).expect("valid settings");
+    let target = patient_options(&settings);
     let reason = connection_error(Session::open(&target, &RULES, &mut || true));
     assert!(reason.contains("refused") && reason.contains("host 2: no pg_hba.conf"), "{reason}");
     for name in ["127.0.0.1", "stranger", &database.name] {

@@ -7,7 +7,7 @@ mod connect;
 mod passwords;
 mod pooler;
 mod schema;
-mod server;
+pub(crate) mod server;
 mod storage;
 mod store;
 mod timeouts;

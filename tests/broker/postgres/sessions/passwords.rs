@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex};
 use queen_postgres::{ConnectOptions, ConnectSettings, Session};
 use tracing_subscriber::fmt::MakeWriter;
 
-use super::server::{Database, PASSWORD, RULES, Server, TIMEOUT, catalog, connection_error};
+use super::server::{
+    Database, PASSWORD, RULES, Server, TIMEOUT, catalog, connection_error, patient_options,
+};
 use super::store::declare;
 
 fn percent_encode(text: &str) -> String {
@@ -65,7 +67,7 @@ fn login_does_not_leak_password() {
     let mut outputs = Vec::new();
     tracing::subscriber::with_default(subscriber, || {
         for settings in settings_variants(&database, PASSWORD) {
-            let target = ConnectOptions::parse(&settings).expect("valid settings");
+            let target = patient_options(&settings);
             let session = Session::open(&target, &RULES, &mut || true).expect("open session");
             let mut session = catalog(session);
             session.store(&[declare("a", "{}")], TIMEOUT).expect("stored");
@@ -73,7 +75,7 @@ fn login_does_not_leak_password() {
             outputs.push(command_lines());
         }
         for settings in settings_variants(&database, "wrong-s3cret-pass") {
-            let target = ConnectOptions::parse(&settings).expect("valid settings");
+            let target = patient_options(&settings);
             let opened = Session::open(&target, &RULES, &mut || true);
             let reason = connection_error(opened);
             assert!(reason.contains("password authentication failed"), "{reason}");

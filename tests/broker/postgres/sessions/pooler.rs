@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use queen_postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
+use queen_postgres::{ConnectSettings, DbError, ServerRules, Session};
 
-use super::server::{RULES, Server};
+use super::server::{RULES, Server, patient_options};
 use crate::support::data_dir::is_root;
 use crate::support::poll::eventually_within;
 
@@ -62,7 +62,7 @@ fn transaction_pooling_is_rejected_and_no_setting_leaks() {
         let settings =
             ConnectSettings { database_url: Some(address(name)), ..ConnectSettings::default() };
         Session::open(
-            &ConnectOptions::parse(&settings).unwrap(),
+            &patient_options(&settings),
             &ServerRules { detect_pooler: true, ..RULES },
             &mut || true,
         )

@@ -36,7 +36,7 @@ host all either all scram-sha-256
 pub(crate) const PASSWORD: &str = "s3cret-pass'word \\ %40";
 
 /// The SCRAM secret (RFC 5803) of [`PASSWORD`] with one iteration. In a debug build on a busy CPU,
-/// the default of 4096 can use up the connect timeout.
+/// the default of 4096 can take seconds.
 const SCRAM_SECRET: &str = "SCRAM-SHA-256$1:c2FsdA==$\
     yDo/musqF3R3yKS7SroreALTWaM3KOJbdJp4hshI4ss=:I0x8WNURu80H9iIXUr78iYKj0l2quR3pO2x6hFfI9hk=";
 
@@ -67,7 +67,9 @@ impl Server {
     }
 
     pub(super) fn start(with_tls: bool) -> Server {
-        let data_dir = DataDir::with_cluster();
+        // The first login to a database writes a file, which can take seconds on a busy disk.
+        let data_dir = DataDir::in_memory("data");
+        data_dir.copy_template_cluster();
         let cluster = data_dir.cluster();
         fs::write(cluster.join("pg_hba.conf"), PG_HBA).expect("write pg_hba.conf");
         let certificates = with_tls.then(|| Certificates::make(data_dir.root()));
@@ -233,7 +235,7 @@ impl Database {
     }
 
     pub(crate) fn target(&self) -> ConnectOptions {
-        ConnectOptions::parse(&self.settings()).expect("valid settings")
+        patient_options(&self.settings())
     }
 
     #[track_caller]
@@ -244,6 +246,21 @@ impl Database {
     pub(crate) fn try_open(&self) -> Result<Session, DbError> {
         Session::open(&self.target(), &RULES, &mut || true)
     }
+}
+
+/// Parses `settings` with a `connect_timeout` that a busy machine does not reach. Unlike a broker, a
+/// test makes only one attempt.
+#[track_caller]
+pub(crate) fn patient_options(settings: &ConnectSettings) -> ConnectOptions {
+    let url = settings.database_url.as_deref().unwrap_or_default();
+    let separator = match (url.contains("://"), url.contains('?')) {
+        (true, true) => '&',
+        (true, false) => '?',
+        (false, _) => ' ',
+    };
+    let database_url = Some(format!("{url}{separator}connect_timeout=60"));
+    ConnectOptions::parse(&ConnectSettings { database_url, ..settings.clone() })
+        .expect("valid settings")
 }
 
 /// PostgreSQL rejects key files that other users can read.

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use queen_catalog::CatalogStore;
-use queen_postgres::DbError;
+use queen_postgres::{ConnectOptions, DbError, Session};
 use queen_types::PauseTarget;
 use rustix::process::Signal;
 
-use super::server::{Database, Server, TIMEOUT, connection_error};
+use super::server::{Database, RULES, Server, TIMEOUT, connection_error};
 use super::store::{declare, declared};
 use crate::support::data_dir::signal;
 use crate::support::poll::eventually;
@@ -96,7 +96,9 @@ fn hung_postmaster_or_standby_times_out() {
     let database = server.database();
     let mut session = database.open();
     signal(server.pid(), Signal::STOP);
-    let reason = connection_error(within(STATEMENT_TIMEOUT, || database.try_open()));
+    let options = ConnectOptions::parse(&database.settings()).expect("valid settings");
+    let open = || Session::open(&options, &RULES, &mut || true);
+    let reason = connection_error(within(STATEMENT_TIMEOUT, open));
     assert!(reason.contains("no response within 2000 ms"), "{reason}");
     assert_eq!(session.store(&[declare("a", "{}")], TIMEOUT), Ok(()));
     signal(server.pid(), Signal::CONT);

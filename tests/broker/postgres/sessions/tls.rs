@@ -3,11 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use queen_postgres::{ConnectOptions, ConnectSettings, DbError, Session};
+use queen_postgres::{ConnectSettings, DbError, Session};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
 use super::server::{
-    Database, PASSWORD, RULES, Server, chown_to_cluster_owner, connection_error, restrict_to_owner,
+    Database, PASSWORD, RULES, Server, chown_to_cluster_owner, connection_error, patient_options,
+    restrict_to_owner,
 };
 use crate::catalog::fixtures::durable;
 use crate::support::eventually;
@@ -93,7 +94,7 @@ fn open(database: &Database, case: &Case<'_>) -> Result<Session, DbError> {
         ssl_root_cert: case.roots.map(|name| certificates.text(name)),
         ..database.network_settings(case.user)
     };
-    let target = ConnectOptions::parse(&settings).expect("valid settings");
+    let target = patient_options(&settings);
     Session::open(&target, &RULES, &mut || true)
 }
 
@@ -200,7 +201,7 @@ fn hostaddr_verifies_against_host_name() {
             password: Some(PASSWORD.to_owned()),
             ..ConnectSettings::default()
         };
-        let target = ConnectOptions::parse(&settings).expect("valid settings");
+        let target = patient_options(&settings);
         Session::open(&target, &RULES, &mut || true)
     };
     open("db.example").expect("the certificate has the name");
@@ -221,7 +222,7 @@ fn client_certificate_authenticates() {
         certificates.text("client.key")
     );
     let settings = ConnectSettings { database_url: Some(url), ..ConnectSettings::default() };
-    let target = ConnectOptions::parse(&settings).expect("valid settings");
+    let target = patient_options(&settings);
     Session::open(&target, &RULES, &mut || true).expect("open session");
 }
 
@@ -245,7 +246,7 @@ fn plaintext_server_requires_permissive_mode() {
             ssl_mode: Some(mode.to_owned()),
             ..database.network_settings("either")
         };
-        let target = ConnectOptions::parse(&settings).expect("valid settings");
+        let target = patient_options(&settings);
         Session::open(&target, &RULES, &mut || true)
     };
     for mode in ["disable", "allow", "prefer"] {
@@ -260,7 +261,7 @@ fn unix_socket_ignores_ssl_mode() {
     let database = Server::shared().database();
     for mode in ["disable", "allow", "prefer", "require", "verify-full"] {
         let settings = ConnectSettings { ssl_mode: Some(mode.to_owned()), ..database.settings() };
-        let target = ConnectOptions::parse(&settings).expect("valid settings");
+        let target = patient_options(&settings);
         Session::open(&target, &RULES, &mut || true).expect("open session");
     }
 }

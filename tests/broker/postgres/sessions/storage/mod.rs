@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use queen_durable::storage::*;
 use queen_durable::types::{DeadLetterReason, QueueOptions, Record, SegmentWriter, StartPosition};
-use queen_postgres::{ConnectOptions, DbError};
+use queen_postgres::DbError;
 use queen_types::TenantId;
 use uuid::Uuid;
 
@@ -58,7 +58,7 @@ impl Fixture {
 
     fn on(database: Database, partitions: i64) -> (Fixture, Vec<i64>) {
         let (storage, start) = lead(&database, "a");
-        let options = Arc::new(ConnectOptions::parse(&database.settings()).unwrap());
+        let options = Arc::new(database.target());
         let term = Term {
             log_group: 0,
             number: start.number,

@@ -112,7 +112,7 @@ def sweep(options):
     for layout in layouts:
         cpus = "shares its cores" if layout.is_shared() else f"QUEEN_PIN={layout.pin}"
         print(f"Shards: {layout.shards}, {cpus}; generator CPUs: {len(layout.load)}")
-    # Lets wrk use every CPU of the layout that has the fewest, which is usually that of the most shards.
+    # Rounds down to a multiple of the generator's smallest CPU count, so that wrk can use all of those CPUs.
     options.connections -= options.connections % min(options.connections, *(len(each.load) for each in layouts))
     print(f"wrk connections: {options.connections}\n")
     print(LINE.format("Workload", "Shards", "Throughput", "p50", "p99", "Shard", "Generator", "Warnings"), flush=True)

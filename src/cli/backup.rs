@@ -246,7 +246,7 @@ impl Database {
         }
     }
 
-    /// Names the database for the operator. Only `psql` knows its defaults, and the host it reached.
+    /// Describes the database for messages. For an external server, `psql` reports what it connected to.
     fn name(&self, tools: &ClientTools) -> CliResult<String> {
         match &self.data_dir {
             Some(dir) => Ok(format!("the embedded database in {}", dir.display())),

@@ -209,8 +209,8 @@ pub(super) struct EphemeralArgs {
     #[arg(long, env = "QUEEN_EPHEMERAL_LINGER_S", default_value = "60")]
     #[arg(value_parser = quantity(Unit::Seconds, 0, SECONDS_MAX))]
     pub ephemeral_linger_s: u64,
-    /// Idle time after which an empty, undeclared queue is deleted, and abandoned cursors and
-    /// queues may be removed to make room; 0 means never.
+    /// Idle time after which an empty partition or an empty, undeclared queue is deleted, and
+    /// abandoned cursors and queues may be removed to make room; 0 means never.
     #[arg(long, env = "QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", default_value = "300")]
     #[arg(value_parser = quantity(Unit::Seconds, 0, SECONDS_MAX))]
     pub ephemeral_implicit_idle_s: u64,

@@ -21,7 +21,7 @@ const BATCH_BYTES_DIVISOR: u64 = 32;
 const DELETION_WAIT_MS: u64 = 1_000;
 const CURSORS_WAIT_MS: u64 = 10;
 
-/// The listed queues that are examined in vain for one new queue beyond `maxQueues`.
+/// The search for room under `maxQueues` ends after this many queues that cannot be deleted.
 const EXAMINED_QUEUES_MAX: usize = 128;
 
 const LOG_INTERVAL_MS: u64 = 10_000;
@@ -186,8 +186,8 @@ impl QueueRegistry {
         (!batch.is_empty()).then_some(batch)
     }
 
-    /// Deletes the tenant's oldest abandoned queues until its `maxQueues` admits `name`, at most one
-    /// batch of them. Its other queues lose nothing.
+    /// Deletes the tenant's oldest abandoned queues until `name` fits within `maxQueues`, and returns
+    /// them. Deletes at most one batch, and changes no other queue.
     #[must_use = "the shards that use the deleted queues must be notified"]
     pub fn make_room_for_queue(
         &self,

@@ -84,8 +84,8 @@ impl Account {
         Ok(())
     }
 
-    /// Gives this user a file that root has created. A file of another user keeps its owner, who may
-    /// be the one that the service runs as.
+    /// Makes this user the owner of `file` if root owns it. Any other owner is kept, because the
+    /// service may run as that user.
     pub(super) fn chown_file(&self, file: &fs::File) -> std::io::Result<()> {
         if self.drop_privileges && file.metadata()?.uid() == 0 {
             std::os::unix::fs::fchown(file, Some(self.uid), Some(self.gid))?;

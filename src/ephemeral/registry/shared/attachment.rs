@@ -21,7 +21,8 @@ impl Attachment {
 
     /// Sets whether every later push, on any shard, causes a
     /// [`QueueEvent::Pushed`](crate::shard::QueueEvent::Pushed). Without a consumer group, its
-    /// messages then only linger.
+    /// messages then only linger. The flag also exempts the queue from `queueExpiresMs`, and its
+    /// partitions from early collection.
     pub fn set_forwards_pushes(&self, forwards: bool) {
         self.set_flag(FORWARDS_PUSHES, forwards);
     }

@@ -149,7 +149,7 @@ impl Shard {
     pub(crate) fn on_unused_deadline(&mut self, event: &mut Event<'_>, generation: u64) {
         let timer = self.unused.timers.get_mut(&generation).expect("timer is armed");
         let shared = Arc::clone(&timer.shared);
-        // A queue that consumers could not reach may not be unused.
+        // Time during which consumers could not reach the queue does not count as idle.
         let is_here = !shared.is_dead() && self.registry.owns(shared.tenant().id(), shared.name());
         let last_unreachable =
             if is_here { self.registry.last_paused(event.now) } else { event.now };

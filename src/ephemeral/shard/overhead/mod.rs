@@ -18,7 +18,7 @@ const PUBLISH_BYTES: i64 = 16 * 1024;
 /// A ring (partition), its first slots, and its entries in the partition maps and deadline queue.
 const RING_BYTES: i64 = size_of::<Ring>() as i64 + 256;
 
-/// The entries in the reclaimer of any ring but the default partition.
+/// A ring's entries in the reclaimer. The default partition has none.
 const CANDIDATE_BYTES: usize = 128;
 
 /// A parked pop, and its entries in the wait list, the tables and the deadline queue.

@@ -426,8 +426,8 @@ impl Slots {
 
     /// Removes empty slots from the front, and shrinks an allocation that is mostly unused.
     ///
-    /// A stored message keeps the empty slots behind it, so a sparse array also gives up its first
-    /// message. One for each freed message is enough to bound the ratio, and bounds the work.
+    /// Empty slots behind a stored message cannot be removed, so a sparse array also loses its first
+    /// slot; see [`Self::remove_front`]. One removal per freed message bounds the ratio and the work.
     fn trim(&mut self) {
         let stored = (self.live + self.lingering.messages) as usize;
         if self.array.len() > SLOTS_RETAINED + SPARSE_RATIO * stored {

@@ -90,12 +90,12 @@ impl Reclaimer {
     }
 
     pub(crate) fn remove(&mut self, queue: &SharedQueue, id: CandidateId) {
-        self.set_kept_bytes(queue, id, 0);
         let tenant = queue.tenant().id();
         if let Some(candidates) = self.tenants.get_mut(&tenant)
             && let Some(removed) = candidates.by_id.remove(&id)
         {
             self.count -= 1;
+            queue.tenant().overhead().add_empty_partitions(-i64::from(removed.kept_bytes));
             candidates.schedule.remove(&(removed.due, id));
             if candidates.by_id.is_empty() {
                 self.tenants.remove(&tenant);
@@ -104,7 +104,7 @@ impl Reclaimer {
         }
     }
 
-    /// Updates the count of the memory that empty partitions hold, from which errors name their remedy.
+    /// Updates the count of bytes in empty partitions, which selects the text of out-of-memory errors.
     fn set_kept_bytes(&mut self, queue: &SharedQueue, id: CandidateId, bytes: u32) {
         let candidates = self.tenants.get_mut(&queue.tenant().id());
         if let Some(candidate) = candidates.and_then(|it| it.by_id.get_mut(&id)) {
@@ -169,9 +169,9 @@ impl Reclaimer {
         schedule.pop_first();
         schedule.insert((*due, id));
         // A candidate that has been in use for long is likely to be polled again.
-        let is_abandoned = now.since(touched) >= touched.since(*created)
+        let is_unused = now.since(touched) >= touched.since(*created)
             && last_serial.wrapping_sub(*serial) >= NEWEST_KEPT;
-        (is_abandoned || pressure == Pressure::Severe).then(|| (id, Arc::clone(queue)))
+        (is_unused || pressure == Pressure::Severe).then(|| (id, Arc::clone(queue)))
     }
 }
 

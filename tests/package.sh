@@ -172,7 +172,7 @@ say "the restore of docs/operations/postgresql.md"
 QUEEN_URL=$url "$queen" push restored '"kept"'
 "${with_settings[@]}" "$queen" backup queen.dump
 stop_broker
-mv "$dir/data/cluster" "$dir/data/cluster.old"
+mv -T "$dir/data/cluster" "$dir/data/cluster.old"
 "${with_settings[@]}" "$queen" restore queen.dump
 start_broker "${as_service[@]}" "$queen"
 QUEEN_URL=$url "$queen" pop restored | grep -qx '"kept"'

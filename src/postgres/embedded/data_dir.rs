@@ -3,7 +3,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -61,7 +61,7 @@ pub(super) struct DataDir {
     path: PathBuf,
     /// The user that PostgreSQL runs as.
     pub(super) account: Account,
-    _lock: File,
+    lock: File,
 }
 
 impl DataDir {
@@ -69,10 +69,16 @@ impl DataDir {
     pub(super) fn open(path: &Path) -> Result<DataDir, EmbeddedError> {
         let path = create(path)?;
         let account = Account::choose(unprivileged_owner(&path))?;
-        let lock = lock(&path, &account)?;
-        let dir = DataDir { path, account, _lock: lock };
+        let lock = lock(&path)?;
+        let dir = DataDir { path, account, lock };
         dir.check_owner()?;
         Ok(dir)
+    }
+
+    /// Lets the PostgreSQL user take the lock later. Call it once that user has passed all checks.
+    pub(super) fn chown_lock(&self) -> Result<(), EmbeddedError> {
+        let owned = self.account.chown_file(&self.lock);
+        owned.map_err(|err| self.io_error("locking", &self.path.join(LOCK_NAME), err))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -209,7 +215,7 @@ fn unprivileged_owner(path: &Path) -> Option<(u32, u32)> {
 }
 
 /// Acquires the lock file and writes our PID to it.
-fn lock(dir: &Path, account: &Account) -> Result<File, EmbeddedError> {
+fn lock(dir: &Path) -> Result<File, EmbeddedError> {
     let path = dir.join(LOCK_NAME);
     let io_error = |err| match EmbeddedError::from_io("locking", &path, err) {
         EmbeddedError::DiskFull { .. } => EmbeddedError::DiskFull { dir: dir.to_owned() },
@@ -217,7 +223,13 @@ fn lock(dir: &Path, account: &Account) -> Result<File, EmbeddedError> {
     };
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
+    let is_new = !path.exists();
     let mut file = open_nofollow(&mut options, &path).map_err(io_error)?;
+    if is_new && rustix::process::geteuid().is_root() {
+        // Even if this command fails, the owner of the directory must be able to take the lock.
+        let owner = fs::metadata(dir).map_err(io_error)?;
+        fchown(&file, Some(owner.uid()), Some(owner.gid())).map_err(io_error)?;
+    }
     let mut result = Ok(());
     wait_until(Instant::now() + LOCK_TIMEOUT, || {
         result = flock(&file, FlockOperation::NonBlockingLockExclusive);
@@ -233,7 +245,6 @@ fn lock(dir: &Path, account: &Account) -> Result<File, EmbeddedError> {
         }
         Err(err) => return Err(io_error(err.into())),
     }
-    account.chown_file(&file).map_err(io_error)?;
     let written = file.set_len(0).and_then(|()| {
         file.rewind()?;
         writeln!(file, "{}", std::process::id())

@@ -106,6 +106,7 @@ impl EmbeddedPostgres {
                 account: dir.account.name.clone(),
             });
         }
+        dir.chown_lock()?;
         Ok(EmbeddedPostgres {
             dir,
             installation,

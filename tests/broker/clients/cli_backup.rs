@@ -1,9 +1,8 @@
 //! Which database `backup` and `restore` use, and who owns the files afterwards.
 
-use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::cli::{Shell, on_database};
 use crate::catalog::fixtures::embedded_broker;
@@ -26,11 +25,6 @@ fn dump_in(dir: &Path) -> String {
     )]);
     assert!(!output.contains("s3cret"), "{output}");
     file
-}
-
-fn owners(dir: &Path) -> BTreeMap<PathBuf, u32> {
-    let entries = fs::read_dir(dir).unwrap().map(Result::unwrap);
-    entries.map(|entry| (entry.path(), entry.metadata().unwrap().uid())).collect()
 }
 
 #[test]
@@ -84,19 +78,21 @@ fn failed_command_changes_no_owner() {
     assert!(is_root(), "this test needs root");
     let data_dir = DataDir::empty();
     let (data, lock) = (data_dir.data(), data_dir.data().join("broker.lock"));
+    let shell = Shell(vec![("QUEEN_DATA_DIR", data.display().to_string())]);
+    let owner = || fs::metadata(&lock).unwrap().uid();
     // The directory does not reveal the service's user, and PostgreSQL cannot enter it.
     DirBuilder::new().mode(0o700).create(data).unwrap();
     fs::write(&lock, "").unwrap();
-    chown(&lock, Some(SERVICE_USER_ID), Some(SERVICE_USER_ID)).unwrap();
-    let shell = Shell(vec![("QUEEN_DATA_DIR", data.display().to_string())]);
-    let before = owners(data);
-    shell.run(&[("restore /dev/null", 1, "cannot access the data directory")]);
-    assert_eq!(owners(data), before);
+    for uid in [0, SERVICE_USER_ID] {
+        chown(&lock, Some(uid), None).unwrap();
+        shell.run(&[("restore /dev/null", 1, "cannot access the data directory")]);
+        assert_eq!(owner(), uid);
+    }
 
-    // Root has copied a cluster into the service's directory.
+    // Root has copied a cluster into the service's directory, which has no lock file yet.
     chown(data, Some(SERVICE_USER_ID), Some(SERVICE_USER_ID)).unwrap();
     fs::create_dir(data_dir.cluster()).unwrap();
-    let before = owners(data);
+    fs::remove_file(&lock).unwrap();
     shell.run(&[("restore /dev/null", 1, "chown -R nobody")]);
-    assert_eq!(owners(data), before);
+    assert_eq!(owner(), SERVICE_USER_ID);
 }

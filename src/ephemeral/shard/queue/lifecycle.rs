@@ -362,11 +362,9 @@ impl Shard {
         ring.version = local.version;
         self.overhead.update_ring(&local.shared, &mut ring);
         let key = self.rings.insert(ring);
-        if self.settings.implicit_idle_ms > 0 && &*partition != DEFAULT_PARTITION {
-            self.reclaimer.insert(now, &local.shared, CandidateId::Partition(key));
-        }
         local.partitions.insert(partition, key);
         local.shared.add_partition();
+        self.add_reclaim_candidate(now, key);
         self.review_cursors(now, key);
         self.arm_ring(now, key);
         key

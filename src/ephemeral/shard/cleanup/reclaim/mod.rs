@@ -20,7 +20,7 @@ use crate::shard::keys::RingId;
 use crate::shard::partition::{Progress, Ring};
 use crate::shard::{Effect, Shard};
 use crate::types::ShardMessage;
-use queen_types::{MonoTime, TenantId, limits};
+use queen_types::{DEFAULT_PARTITION, MonoTime, TenantId, limits};
 
 /// The minimum time between two searches for tenants under pressure, which all shards take part in.
 const SEARCH_INTERVAL_MS: u64 = 2;
@@ -176,6 +176,16 @@ impl Reclaimer {
 }
 
 impl Shard {
+    /// Makes a ring that has been created or restored a candidate.
+    #[inline]
+    pub(crate) fn add_reclaim_candidate(&mut self, now: MonoTime, key: RingId) {
+        let ring = &self.rings[key];
+        if self.settings.implicit_idle_ms > 0 && &*ring.partition != DEFAULT_PARTITION {
+            let queue = &self.queues[ring.queue].shared;
+            self.reclaimer.insert(now, queue, CandidateId::Partition(key));
+        }
+    }
+
     /// Collects unused queues and partitions if the broker or `tenant` is short of memory.
     #[inline]
     pub(crate) fn reclaim(&mut self, now: MonoTime, tenant: TenantId, effects: &mut Vec<Effect>) {

@@ -204,6 +204,21 @@ fn oldest_partitions_make_room_and_busy_ones_stay() {
 }
 
 #[test]
+fn partition_is_collected_although_its_queue_has_hibernated() {
+    let mut test = Test::new(false);
+    test.declare("replies");
+    test.reply_in("old", QUEUE_MODE_GROUP).unwrap();
+    // The reply stops lingering, and then the queue hibernates.
+    (0..2).for_each(|_| test.advance(61_000));
+    assert!(!test.has_partition("old"));
+    for number in 0..REQUESTS {
+        test.reply_in(&number.to_string(), QUEUE_MODE_GROUP).unwrap();
+        assert!(number != 100 || test.has_partition("old"));
+    }
+    assert!(!test.has_partition("old"));
+}
+
+#[test]
 fn partitions_of_a_queue_with_subscribers_are_kept() {
     let mut test = Test::new(false);
     test.declare("replies");

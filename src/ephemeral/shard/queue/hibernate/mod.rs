@@ -205,6 +205,7 @@ impl Shard {
             self.registry.update_cursors(hibernated.cursors as usize, ring.cursors.len());
             let ring = self.rings.insert(ring);
             queue.partitions.insert(partition, ring);
+            self.add_reclaim_candidate(now, ring);
             self.review_cursors(now, ring);
             self.arm_ring(now, ring);
         }

@@ -426,16 +426,19 @@ impl Slots {
 
     /// Removes empty slots from the front, and shrinks an allocation that is mostly unused.
     ///
-    /// Empty slots behind a stored message cannot be removed, so a sparse array also loses its first
-    /// slot; see [`Self::remove_front`]. One removal per freed message bounds the ratio and the work.
+    /// Empty slots behind a stored message cannot be removed, so a sparse array also loses the slots
+    /// in front of them; see [`Self::remove_front`].
     fn trim(&mut self) {
-        let stored = (self.live + self.lingering.messages) as usize;
-        if self.array.len() > SLOTS_RETAINED + SPARSE_RATIO * stored {
+        loop {
+            while self.array.get(0).is_some_and(|slot| !slot.stored()) {
+                self.array.pop_front();
+                self.head += 1;
+            }
+            let stored = (self.live + self.lingering.messages) as usize;
+            if self.array.len() <= SLOTS_RETAINED + SPARSE_RATIO * stored {
+                break;
+            }
             self.remove_front();
-        }
-        while self.array.get(0).is_some_and(|slot| !slot.stored()) {
-            self.array.pop_front();
-            self.head += 1;
         }
         if self.array.capacity() > SLOTS_RETAINED && self.array.len() * 8 < self.array.capacity() {
             self.array.shrink_to(2 * self.array.len().next_power_of_two());
@@ -617,13 +620,15 @@ mod tests {
 
     #[test]
     fn freed_messages_return_their_slots_behind_stored_ones() {
-        for (kept, lingers) in [(1, true), (1, false), (300, true), (300, false)] {
+        for (kept, lingers) in [1, 300, 1_300].into_iter().flat_map(|it| [(it, true), (it, false)])
+        {
             let mut slots = filled(10_000);
             if lingers {
                 (100..100 + kept).for_each(|sequence| _ = slots.retire(sequence, true));
             }
             (100 + kept..10_100).for_each(|sequence| _ = slots.free_live(sequence));
-            assert!(slots.overhead_bytes() <= 500 + 200 * kept as usize, "{kept} {lingers}");
+            let stored = (slots.live() + slots.lingering().messages) as usize;
+            assert!(slots.overhead_bytes() <= 1_000 + 200 * stored, "{kept} {lingers}");
             assert_eq!(slots.live(), if lingers { 0 } else { kept });
             slots.check();
         }

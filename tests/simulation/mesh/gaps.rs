@@ -325,6 +325,27 @@ fn undelivered_message_causes_a_gap_only_if_it_no_longer_fits() {
 }
 
 #[test]
+fn undelivered_message_of_a_collected_partition_causes_a_gap() {
+    for is_recreated in [false, true] {
+        for mut broker in brokers() {
+            broker.configure("q", "{}");
+            let pop = Pop { gaps: true, ..pop("q", None, queen_types::QUEUE_MODE_GROUP) };
+            let mut cache = Cache { broker, room: "a", pop };
+            cache.assert_one_gap();
+            cache.push(None);
+            let popped = cache.poll();
+            cache.broker.run_short_of_overhead();
+            if is_recreated {
+                cache.push(None);
+                assert!(!cache.poll().gap);
+            }
+            cache.requeue(popped);
+            cache.assert_one_gap();
+        }
+    }
+}
+
+#[test]
 fn subscriber_that_keeps_up_gets_no_gap() {
     for options in [ONE_MESSAGE, r#"{"ttlMs":1000}"#, r#"{"ttlMs":0}"#] {
         for mut cache in caches(options) {

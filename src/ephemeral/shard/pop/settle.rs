@@ -148,10 +148,15 @@ impl Shard {
         message: Delivered,
     ) -> Vec<GroupId> {
         let ring = &self.rings[key];
-        if ring.is_stale_requeue(group, message.sequence) {
+        let queue = ring.queue;
+        if ring.is_newer_than(message.sequence) {
+            // If the partition was collected and created again, nothing else reports this loss.
+            self.set_gap(RingSelector { queue, ring: Some(key), group });
             return Vec::new();
         }
-        let queue = ring.queue;
+        if ring.cursors[group].needs(message.sequence) {
+            return Vec::new();
+        }
         let RingOutcome { value: is_live, redelivered } =
             self.with_ring(key, |ring, changes| ring.requeue_live(group, &message, changes));
         if is_live {

@@ -583,10 +583,9 @@ impl Ring {
         true
     }
 
-    /// Whether to ignore a requeue, because the ring was reset or the group has the message
-    /// outstanding.
-    pub(crate) fn is_stale_requeue(&self, group: GroupId, sequence: u64) -> bool {
-        sequence < self.reset_below || self.cursors[group].needs(sequence)
+    /// Whether the ring was reset or created after this message had been pushed.
+    pub(crate) fn is_newer_than(&self, sequence: u64) -> bool {
+        sequence < self.reset_below
     }
 
     /// Reinserts an undelivered `autoAck` message. The caller must have reserved capacity for it.

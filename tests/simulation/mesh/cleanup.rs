@@ -53,6 +53,19 @@ fn early_deletion_of_a_partition_is_reported_as_a_gap() {
 }
 
 #[test]
+fn queue_expires_after_the_early_deletion_of_a_partition_whose_lease_was_evicted() {
+    for mut broker in brokers() {
+        broker.configure("q", r#"{"maxLength":1,"policy":"dropOldest","queueExpiresMs":5000}"#);
+        broker.push("q", "a", small(1)).unwrap();
+        broker.take(lease("q", None, QUEUE_MODE_GROUP));
+        broker.push("q", "b", small(1)).unwrap();
+        broker.run_short_of_overhead();
+        broker.sleep(60_000);
+        assert_eq!(broker.length("q"), None);
+    }
+}
+
+#[test]
 fn dropped_batch_returns_its_overhead_behind_a_delivered_message() {
     let expiring = [None].into_iter().chain([Some(100); 9_999]).collect();
     for (options, ttls_ms) in

@@ -17,8 +17,8 @@ pub(super) struct BudgetUsage {
 const FREE_QUEUES: &str = "Consume messages, give abandoned queues such as reply inboxes an expires \
     policy, or raise QUEEN_EPHEMERAL_MAX_BYTES.";
 const FEWER_PARTITIONS: &str = "Empty partitions hold the memory, because their groups or \
-    subscribers keep them. Reuse partitions, pop them with autoAck and without a group, or lower \
-    QUEEN_EPHEMERAL_IMPLICIT_IDLE_S.";
+    subscribers keep them. Reuse partitions, pop them with autoAck and without a group, set \
+    groupExpiresMs, or lower QUEEN_EPHEMERAL_IMPLICIT_IDLE_S.";
 const DELETE_QUEUES: &str = "Delete unused queues and groups, or give them an expires policy.";
 const FEWER_CONSUMERS: &str = "Use fewer consumers.";
 const FEWER_MEMBERS: &str = "Close unused subscriptions, or raise QUEEN_MESSAGING_MAX_BYTES.";

@@ -142,7 +142,7 @@ fn declaration_makes_room_under_a_lowered_limit_on_queues() {
     let broker = broker_on(&database).set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1).start();
     wait_until_connected(&broker);
     let inboxes = ["a", "b", "c", "d"].map(|name| broker.queue_named(name));
-    inboxes.iter().for_each(|inbox| _ = inbox.push(&[json!("late")]));
+    inboxes.iter().for_each(|inbox| inbox.push(&[json!("late")]));
     put(&broker, &tenant(1), &json!({"maxQueues": 3})).expect(200);
 
     let declared = broker.queue_named("declared");

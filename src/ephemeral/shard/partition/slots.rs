@@ -425,22 +425,35 @@ impl Slots {
     }
 
     /// Removes empty slots from the front, and shrinks an allocation that is mostly unused.
-    ///
-    /// Empty slots behind a stored message cannot be removed, so a sparse array also loses the slots
-    /// in front of them; see [`Self::remove_front`].
     fn trim(&mut self) {
-        loop {
-            while self.array.get(0).is_some_and(|slot| !slot.stored()) {
-                self.array.pop_front();
-                self.head += 1;
-            }
-            let stored = (self.live + self.lingering.messages) as usize;
-            if self.array.len() <= SLOTS_RETAINED + SPARSE_RATIO * stored {
-                break;
-            }
-            self.remove_front();
+        self.remove_empty_front();
+        let stored_in_array = self.stored() - self.overflow.len();
+        if self.array.capacity() > SLOTS_RETAINED.max(SPARSE_RATIO * stored_in_array) {
+            self.compact();
         }
-        if self.array.capacity() > SLOTS_RETAINED && self.array.len() * 8 < self.array.capacity() {
+    }
+
+    #[inline(always)]
+    fn remove_empty_front(&mut self) {
+        while self.array.get(0).is_some_and(|slot| !slot.stored()) {
+            self.array.pop_front();
+            self.head += 1;
+        }
+    }
+
+    fn stored(&self) -> usize {
+        (self.live + self.lingering.messages) as usize
+    }
+
+    /// Shrinks an array that is mostly unused. A sparse one first loses the stored slots at its front,
+    /// because they keep the empty ones behind them; see [`Self::remove_front`].
+    #[inline(never)]
+    fn compact(&mut self) {
+        while self.array.len() > SLOTS_RETAINED + SPARSE_RATIO * self.stored() {
+            self.remove_front();
+            self.remove_empty_front();
+        }
+        if self.array.len() * 8 < self.array.capacity() {
             self.array.shrink_to(2 * self.array.len().next_power_of_two());
         }
     }

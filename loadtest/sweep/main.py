@@ -38,7 +38,8 @@ def read_options():
     add("--shards", type=parse_list, metavar="LIST", help="such as 1-4,8 (default: doubling, up to half of the cores)")
     add("--workloads", nargs="+", choices=TITLES, default=list(TITLES), metavar="NAME", help=", ".join(TITLES))
     add("--duration", type=positive, default=5, metavar="SECONDS", help="of each measurement (default: 5)")
-    add("--connections", type=positive, help="of wrk at every count (default: 16 times the highest, at least 64)")
+    connections_help = "of wrk at every count, before rounding down (default: 16 times the highest, at least 64)"
+    add("--connections", type=positive, help=connections_help)
     add("--rate", type=positive, default=2000, help="calls per second of fixed-rate (default: 2000)")
     add("--chart", type=Path, default=TARGET / "sweep.svg", help="default: target/sweep.svg")
     options = parser.parse_args()

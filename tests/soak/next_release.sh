@@ -8,27 +8,24 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 source tuning/prerequisites.sh
 require_rust
 
+# The load saturates the machine, so a debug broker would miss the clients' timeouts.
+build=(cargo build --release --locked --bin queen)
+"${build[@]}"
+
 sources=$PWD
+old_broker=$target_dir/release/queen
 dir=$(mktemp -d "$target_dir/next-release.XXXXXX")
 trap 'rm -rf "$dir"' EXIT
 git ls-files -z | xargs -0 cp -a --parents -t "$dir"
 mkdir "$dir/target"
-cp -a "$target_dir"/{debug,jemalloc.site} "$dir/target"
+cp -a "$target_dir"/{release,jemalloc.site} "$dir/target"
 cd "$dir"
-
-# build OUTPUT. Including a test selects the features with which the dependencies are already built.
-build() {
-  cargo build --locked --target-dir target --workspace --bin queen --bin soak-client --test tidy
-  cp target/debug/queen "$1"
-}
 
 # edit FILE SED_SCRIPT
 edit() {
   sed -E -i.before "$2" "$1"
   if cmp -s "$1" "$1.before"; then say "this edit no longer applies to $1: $2" && exit 1; fi
 }
-
-build queen-old
 
 version=$(($(sed -En 's/^const VERSIONS.*=([0-9]+);/\1/p' src/cluster/handshake.rs) + 1))
 edit src/cluster/handshake.rs "/^const VERSIONS/ s/[0-9]+;/$version;/"
@@ -49,11 +46,11 @@ echo "$column" >>src/postgres/schema/tables.sql
 edit src/postgres/schema/mod.rs \
   "/^const MIGRATIONS/,/^\];/ s/^\];/Migration { oldest_release: env!(\"CARGO_PKG_VERSION\"), sql: \"$column\" }];/"
 
-build queen-new
+"${build[@]}" --target-dir target
+new_broker=$dir/target/release/queen
 
-bash tests/soak/run.sh --broker queen-new --old-broker queen-old --old-sources "$sources" \
-  --rust-client target/debug/soak-client --logs .
+bash "$sources/tests/soak/run.sh" --broker "$new_broker" --old-broker "$old_broker" --logs .
 for text in "migrating the database schema" "received a greeting"; do
   grep -c "$text" broker-*.log || { say "no broker has logged: $text" && exit 1; }
 done
-tests/upgrade.py "$dir/queen-old" "$dir/queen-new"
+tests/upgrade.py "$old_broker" "$new_broker"

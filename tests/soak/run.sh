@@ -11,18 +11,16 @@
 #   --port         the first of the brokers' three ports (default: 31000)
 #   --old-broker   instead of the faults, makes a rolling upgrade from this executable, and goes back
 #   --old-sources  the source tree with the libraries of that release (default: this one)
-#   --rust-client  the executable of client.rs (default: build it in each source tree)
 #   --logs         a directory that gets a copy of the logs; it is created if it is missing
 set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/../../tuning/prerequisites.sh"
 
-broker="" minutes=30 clients=2 port=31000 old_broker="" old_sources=. rust_client="" logs=""
+broker="" minutes=30 clients=2 port=31000 old_broker="" old_sources=. logs=""
 while [ $# -gt 0 ]; do
   case $1=${2:-} in
     --broker=?*) broker=$(realpath "$2") ;;
     --old-broker=?*) old_broker=$(realpath "$2") ;;
     --old-sources=?*) old_sources=$(realpath "$2") ;;
-    --rust-client=?*) rust_client=$(realpath "$2") ;;
     --logs=?*) logs=$(realpath -m "$2") ;;
     --minutes=[0-9]*) minutes=$2 ;;
     --clients=[1-9]*) clients=$2 ;;
@@ -45,9 +43,7 @@ fi
 # build_clients SOURCES TARGET_DIR
 build_clients() (
   cd "$1"
-  if [ -z "$rust_client" ]; then
-    CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_DEV_DEBUG=false cargo build --locked -p queen-soak --target-dir "$2"
-  fi
+  CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_DEV_DEBUG=false cargo build --locked -p queen-soak --target-dir "$2"
   cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund
 )
 
@@ -56,7 +52,7 @@ upgrade=() private_network=()
 if [ -n "$old_broker" ]; then
   build_clients "$old_sources" "$old_sources/target/soak"
   upgrade=(--old-broker "$old_broker" --old-sources "$old_sources"
-    --old-rust-client "${rust_client:-$old_sources/target/soak/debug/soak-client}")
+    --old-rust-client "$old_sources/target/soak/debug/soak-client")
 else
   require_programs ip:iproute2 unshare:util-linux socat
   private_network=(unshare --net --mount)
@@ -97,4 +93,4 @@ say "running in $dir"
 "${private_network[@]}" env -u DATABASE_URL -u QUEEN_ADVERTISE_ADDR no_proxy='*' \
   PG_HOST="$dir/postgresql" PG_PORT=5432 PG_USER=queen PG_DATABASE=postgres \
   "$python" -B tests/soak/soak.py --dir "$dir" --broker "$broker" --port "$port" --minutes "$minutes" --clients "$clients" \
-  --rust-client "${rust_client:-$target_dir/soak/debug/soak-client}" --node "${QUEEN_TEST_NODE:-node}" "${upgrade[@]}"
+  --rust-client "$target_dir/soak/debug/soak-client" --node "${QUEEN_TEST_NODE:-node}" "${upgrade[@]}"

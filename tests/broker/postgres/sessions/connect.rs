@@ -112,10 +112,9 @@ fn falls_back_to_next_host() {
     drop(closed);
     let silent = TcpListener::bind("127.0.0.1:0").expect("bind port");
     let silent_port = silent.local_addr().expect("local address").port();
-    let url = format!(
-        "postgres://either@127.0.0.1:{closed_port},127.0.0.1:{silent_port},127.0.0.1:{}/{}",
-        server.port, database.name
-    );
+    let hosts = [closed_port, silent_port, server.port].map(|port| format!("127.0.0.1:{port}"));
+    // The silent host takes all of this time, but the login on a busy machine must fit in it too.
+    let url = format!("postgres://either@{}/{}?connect_timeout=10", hosts.join(","), database.name);
     let settings = ConnectSettings {
         database_url: Some(url),
         password: Some(PASSWORD.to_owned()),

@@ -27,11 +27,13 @@ const tcpOptions = (timeoutMs) => ({ autoSelectFamily: true, autoSelectFamilyAtt
 class Socket extends WebSocket {
   #stream;
 
-  constructor(url, { tls, proxy, timeoutMs }) {
+  constructor(url, { tenant, tls, proxy, timeoutMs }) {
     const tcp = tcpOptions(timeoutMs);
     const createConnection = proxy && tunnel(proxy, url.startsWith("wss:"), tcp, timeoutMs);
     const messages = { maxPayload: 0, perMessageDeflate: false, skipUTF8Validation: true };
-    super(url, { ...tcp, createConnection, ...tls, ...messages });
+    // With a token here, a broker that trusts this header would refuse its renewal.
+    const headers = tenant && { "x-queen-tenant": tenant };
+    super(url, { ...tcp, createConnection, headers, ...tls, ...messages });
     this.on("upgrade", (response) => (this.#stream = response.socket));
     this.on("unexpected-response", async (_request, response) => {
       const status = response.statusCode;

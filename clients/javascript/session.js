@@ -79,7 +79,7 @@ export class Session {
     this.#listener = listener;
     this.#connectTicks = Math.ceil(timeoutMs / TICK_MS);
     this.#proxy = proxy;
-    this.#socket = platform.openSocket(url, { tls, proxy, timeoutMs });
+    this.#socket = platform.openSocket(url, { tenant, tls, proxy, timeoutMs });
     this.#socket.onmessage = ({ data }) => this.#receive(data);
     this.#socket.onerror = ({ message, error }) => {
       this.hasTimedOut ||= error?.code === "ETIMEDOUT";

@@ -65,10 +65,11 @@ pub(crate) async fn open(
     let pinged = Arc::clone(&shared);
     let on_ping =
         move |payload| pinged.send(Outgoing::Message(OpCode::Control(Control::Pong), payload));
-    let (mut reader, mut writer) =
-        websocket::open(stream, &broker.session_url(), on_ping).await.map_err(failed)?;
-
     let Credentials { token, tenant } = credentials;
+    let url = broker.session_url();
+    let (mut reader, mut writer) =
+        websocket::open(stream, &url, tenant.as_deref(), on_ping).await.map_err(failed)?;
+
     let version = queen_wire::VERSION;
     let connect = json!({
         "op": "connect", "id": 0, "version": version, "token": token, "tenant": tenant,

@@ -35,10 +35,15 @@ pub(crate) fn malformed() -> io::Error {
 pub(crate) async fn open(
     stream: Box<dyn Stream>,
     url: &str,
+    tenant: Option<&str>,
     on_ping: impl Fn(Vec<u8>) + Send + 'static,
 ) -> io::Result<(Reader, Writer)> {
-    let request = url.into_client_request().and_then(generate_request);
-    let (request, key) = request.map_err(io::Error::other)?;
+    let mut request = url.into_client_request().map_err(io::Error::other)?;
+    // With a token here, a broker that trusts this header would refuse its renewal.
+    if let Some(tenant) = tenant {
+        request.headers_mut().insert("x-queen-tenant", tenant.parse().map_err(io::Error::other)?);
+    }
+    let (request, key) = generate_request(request).map_err(io::Error::other)?;
     let (input, output) = tokio::io::split(stream);
     let mut writer = Writer { stream: output, buffer: request, masked: 0, mask: [0; 4] };
     writer.flush().await?;

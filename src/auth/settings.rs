@@ -19,7 +19,7 @@ pub struct TokenSettings {
     pub skip_paths: Vec<String>,
     /// Names or dotted paths of the claims that contain roles.
     pub role_claims: [String; 2],
-    /// Name of the claim that binds a token to a tenant.
+    /// Name or dotted path of the claim that binds a token to a tenant.
     pub tenant_claim: String,
     /// Whether only administrators may omit that claim.
     pub requires_tenant: bool,

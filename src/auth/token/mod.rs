@@ -65,8 +65,7 @@ impl TokenVerifier {
         };
         let scope = claims.get(SCOPE_CLAIM).map(|claim| Scope::parse(claim, subject.as_deref()));
         let scope = scope.transpose().map_err(AuthError::InvalidScope)?.map(Arc::new);
-        let tenant = claims
-            .get(&self.settings.tenant_claim)
+        let tenant = find_claim(&claims, &self.settings.tenant_claim)
             .map(|claim| claim.as_str().and_then(TenantId::parse).ok_or(AuthError::InvalidTenant));
         let role_claims = self.settings.role_claims.iter();
         let roles = role_claims.filter_map(|path| find_claim(&claims, path));
@@ -173,6 +172,11 @@ impl Principal {
         self.tenant
     }
 
+    /// Whether only a trusted header can assign the tenant. An administrator may choose any.
+    pub fn lacks_tenant(&self) -> bool {
+        self.tenant.is_none() && self.level != Access::Admin
+    }
+
     pub fn level(&self) -> Access {
         self.level
     }
@@ -260,6 +264,12 @@ pub enum AuthError {
     MissingTenant,
     #[error("token is bound to another tenant; check x-queen-tenant and QUEEN_TENANCY_HEADER")]
     OtherTenant,
+    #[error("connect names another tenant than x-queen-tenant, which a proxy may have set")]
+    OtherTenantInFrame,
+    #[error(
+        "a token without a tenant claim cannot replace that of the handshake; reconnect with it"
+    )]
+    OtherToken,
     #[error("this route affects all tenants; use an admin token without a tenant claim")]
     BoundToTenant,
     /// The token is valid but its roles are insufficient.
@@ -275,6 +285,8 @@ impl AuthError {
             AuthError::Forbidden { .. }
                 | AuthError::MissingTenant
                 | AuthError::OtherTenant
+                | AuthError::OtherTenantInFrame
+                | AuthError::OtherToken
                 | AuthError::OtherUser
                 | AuthError::NotForEndUsers
                 | AuthError::BoundToTenant
@@ -453,10 +465,7 @@ impl Authenticator {
     ) -> Result<Principal, AuthError> {
         let principal = self.principal(token, now)?;
         principal.require(needed)?;
-        if self.verifier.settings.requires_tenant
-            && principal.tenant.is_none()
-            && principal.level != Access::Admin
-        {
+        if self.verifier.settings.requires_tenant && principal.lacks_tenant() {
             return Err(AuthError::MissingTenant);
         }
         Ok(principal)

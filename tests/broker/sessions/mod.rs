@@ -8,6 +8,7 @@ mod frames;
 mod hostile_users;
 mod limits;
 mod subscriptions;
+mod tenants;
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,6 @@
-//! Verifies the token and the tenant with which a client opens a session.
+//! Verifies the token and the tenant with which a client opens or renews a session.
+//!
+//! A proxy sees the handshake but no frame, so a frame must not undo what the proxy has decided.
 
 use crate::routing::router::Router;
 use queen_api::ApiError;
@@ -7,9 +9,12 @@ use queen_http::Head;
 use queen_types::{RequestError, TenantId};
 
 /// The role that opens a session, besides `end-user`. Operations that consume messages need more.
-pub(super) const SESSION_ACCESS: Access = Access::Write;
+const SESSION_ACCESS: Access = Access::Write;
 
-/// The token and tenant that a client has named.
+const HEADER_REQUIRED: &str = "a token without a tenant claim needs the header x-queen-tenant in \
+    the handshake; a browser cannot send it, so the proxy must set it";
+
+/// The token and tenant in the headers of a handshake.
 pub(super) struct Credentials {
     token: Option<Box<[u8]>>,
     tenant: Result<TenantId, TenantError>,
@@ -18,7 +23,7 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Reads the headers of a handshake, which may be missing because browsers cannot send them.
+    /// Reads the headers, which may be missing because browsers cannot send them.
     ///
     /// # Errors
     /// There is a token, and it does not permit a session.
@@ -36,35 +41,58 @@ impl Credentials {
         Ok(Credentials { token, tenant, is_exempt: authenticator.is_none() })
     }
 
-    /// Applies the fields of a `connect` frame, which take precedence over the headers.
-    pub(super) fn replace(&mut self, router: &Router, token: Option<String>, tenant: Option<&str>) {
-        if let Some(token) = token {
-            self.token = Some(token.into_bytes().into());
+    /// Verifies the fields of a `connect` frame. Returns no token if the session needs none.
+    ///
+    /// # Errors
+    /// Those of [`Self::authorize`]; or the claim, the header and the frame do not name exactly
+    /// one tenant between them.
+    pub(super) fn connect(
+        &self,
+        router: &Router,
+        token: Option<&str>,
+        tenant: Option<&str>,
+    ) -> Result<(TenantId, Option<SessionToken>), ApiError> {
+        let token = match token.map(str::as_bytes).or(self.token.as_deref()) {
+            _ if self.is_exempt => None,
+            text => Some(self.authorize(router, text.ok_or(AuthError::Missing)?)?),
+        };
+        let header = match self.tenant {
+            Err(TenantError::Missing) => None,
+            header => Some(header.map_err(|err| RequestError::bad_request(err.to_string()))?),
+        };
+        let no_tenant = || {
+            let text = "connect needs a UUID as its tenant, or in one x-queen-tenant header";
+            RequestError::bad_request(text)
+        };
+        let frame = tenant.filter(|_| router.tenancy);
+        let frame = frame.map(|text| TenantId::parse(text).ok_or_else(no_tenant)).transpose()?;
+        let claim = token.as_ref().and_then(|token| token.principal.tenant());
+        let tenant = header.or(frame).or(claim).ok_or_else(no_tenant)?;
+        if frame.is_some_and(|frame| frame != tenant) {
+            return Err(AuthError::OtherTenantInFrame.into());
         }
-        if let Some(tenant) = tenant.filter(|_| router.tenancy) {
-            self.tenant = TenantId::parse(tenant).ok_or(TenantError::Malformed);
+        if claim.is_some_and(|claim| claim != tenant) {
+            return Err(AuthError::OtherTenant.into());
         }
+        Ok((tenant, token))
     }
 
-    /// Returns no token if the session needs none.
-    pub(super) fn verify(
-        self,
-        router: &Router,
-    ) -> Result<(TenantId, Option<SessionToken>), ApiError> {
-        let mut token = None;
-        if let Some(authenticator) = router.authenticator.as_ref().filter(|_| !self.is_exempt) {
-            let text = self.token.ok_or(AuthError::Missing)?;
-            token = Some(authenticator.authorize_session(text, SESSION_ACCESS)?);
+    /// Verifies the token of a `connect` or `renew` frame.
+    ///
+    /// # Errors
+    /// It does not permit a session. Or only the tenant header can bind it to a tenant, and that is
+    /// missing, or the proxy may have derived it from another token.
+    pub(super) fn authorize(&self, router: &Router, text: &[u8]) -> Result<SessionToken, ApiError> {
+        let authenticator = router.authenticator.as_ref().expect("the session needs a token");
+        let token = authenticator.authorize_session(text.into(), SESSION_ACCESS)?;
+        if router.tenancy && token.principal.lacks_tenant() {
+            if self.tenant == Err(TenantError::Missing) {
+                return Err(RequestError::bad_request(HEADER_REQUIRED).into());
+            }
+            if self.token.as_deref().is_some_and(|first| first != text) {
+                return Err(AuthError::OtherToken.into());
+            }
         }
-        let bound = token.as_ref().and_then(|token| token.principal.tenant());
-        let tenant = match (bound, self.tenant) {
-            (Some(bound), Err(TenantError::Missing)) => bound,
-            (Some(bound), Ok(tenant)) if tenant != bound => Err(AuthError::OtherTenant)?,
-            (_, Ok(tenant)) => tenant,
-            (_, Err(_)) => Err(RequestError::bad_request(
-                "connect needs a UUID as its tenant, or in one x-queen-tenant header",
-            ))?,
-        };
-        Ok((tenant, token))
+        Ok(token)
     }
 }

@@ -4,10 +4,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::SessionDriver;
-use super::credentials::{Credentials, SESSION_ACCESS};
+use super::credentials::Credentials;
 use crate::status::Database;
 use queen_api::{ApiError, BodyBytes};
-use queen_auth::Principal;
+use queen_auth::{Principal, SessionToken};
 use queen_cluster::JoinState;
 use queen_messaging::Departure;
 use queen_messaging::api::session::control::{ClientNames, Frame, Operation, decode};
@@ -16,8 +16,8 @@ use queen_messaging::session::{Admission, Client, Pause};
 use queen_net::websocket::decoder::Payload;
 use queen_net::websocket::{CloseReason, Message, ReadEnd, Reader};
 use queen_runtime as runtime;
-use queen_types::limits;
 use queen_types::limits::INLINE_BODY_BYTES_MAX;
+use queen_types::{TenantId, limits};
 
 /// The control frames that are executed without yielding.
 const STEP_FRAMES: usize = 64;
@@ -38,7 +38,7 @@ const MALFORMED: CloseReason = CloseReason {
 
 pub(super) fn start(driver: &Rc<SessionDriver>, credentials: Credentials) {
     driver.running_tasks.set(2);
-    runtime::spawn(read(Rc::clone(driver), Some(credentials)));
+    runtime::spawn(read(Rc::clone(driver), credentials));
     runtime::spawn(write(Rc::clone(driver)));
 }
 
@@ -49,8 +49,7 @@ fn finish_task(driver: &SessionDriver) {
     }
 }
 
-/// `credentials` has the headers of the handshake, until `connect` takes them.
-async fn read(driver: Rc<SessionDriver>, mut credentials: Option<Credentials>) {
+async fn read(driver: Rc<SessionDriver>, credentials: Credentials) {
     let mut reader = Reader::default();
     let end = loop {
         let bytes_max = match driver.session.borrow().admission() {
@@ -67,7 +66,7 @@ async fn read(driver: Rc<SessionDriver>, mut credentials: Option<Credentials>) {
         }
         let result = if message.payload.is_text {
             // Boxed, to keep the task of an idle session small.
-            Box::pin(execute_control(&driver, &mut credentials, message)).await
+            Box::pin(execute_control(&driver, &credentials, message)).await
         } else {
             execute_data(&driver, message).await
         };
@@ -207,7 +206,7 @@ async fn publish_large(driver: &SessionDriver, frame: PublishFrame<'_>) -> Resul
 
 async fn execute_control(
     driver: &SessionDriver,
-    credentials: &mut Option<Credentials>,
+    credentials: &Credentials,
     message: Message,
 ) -> Result<(), CloseReason> {
     let handler = driver.handler();
@@ -251,23 +250,27 @@ async fn execute_control(
 /// Passes a control frame to the session, after verifying any token in it.
 fn execute_frame(
     driver: &SessionDriver,
-    credentials: &mut Option<Credentials>,
+    credentials: &Credentials,
     Frame { id, operation }: Frame,
 ) {
     let execute = |operation| {
         driver.input(|it, messaging, now| it.execute(messaging, now, Frame { id, operation }))
     };
     let has_token = driver.token.borrow().is_some();
-    let result = match (operation, credentials.take()) {
-        (Ok(Operation::Connect { token, tenant, is_browser, names }), Some(mut credentials)) => {
+    let is_connected = driver.session.borrow().admission().is_some();
+    let router = &driver.handler().router;
+    let result = match operation {
+        Ok(Operation::Connect { token, tenant, is_browser, names }) if !is_connected => {
             if is_browser {
                 driver.socket.adapt_to_browser();
             }
-            credentials.replace(&driver.handler().router, token, tenant.as_deref());
-            connect(driver, id, credentials, *names)
+            let verified = credentials.connect(router, token.as_deref(), tenant.as_deref());
+            verified.and_then(|(tenant, token)| connect(driver, id, tenant, token, *names))
         }
-        (Ok(Operation::Renew { token }), _) if has_token => renew(driver, id, token),
-        (operation, _) => return execute(operation),
+        Ok(Operation::Renew { token }) if has_token => {
+            credentials.authorize(router, token.as_bytes()).map(|token| renew(driver, id, token))
+        }
+        operation => return execute(operation),
     };
     if let Err(err) = result {
         execute(Err(err));
@@ -277,11 +280,11 @@ fn execute_frame(
 fn connect(
     driver: &SessionDriver,
     id: Option<u32>,
-    credentials: Credentials,
+    tenant: TenantId,
+    token: Option<SessionToken>,
     names: ClientNames,
 ) -> Result<(), ApiError> {
     let (handler, now) = (driver.handler(), runtime::now());
-    let (tenant, token) = credentials.verify(&handler.router)?;
     let principal = token.as_ref().map_or(Principal::UNCHECKED, |token| token.principal.clone());
     let client = Client::new(now, driver.socket.peer_address(), names);
     let admission =
@@ -301,13 +304,10 @@ fn connect(
     Ok(())
 }
 
-fn renew(driver: &SessionDriver, id: Option<u32>, token: String) -> Result<(), ApiError> {
-    let authenticator = driver.handler().router.authenticator.as_ref().expect("there is a token");
-    let token = authenticator.authorize_session(token.into_bytes().into(), SESSION_ACCESS)?;
+fn renew(driver: &SessionDriver, id: Option<u32>, token: SessionToken) {
     if driver.input(|session, messaging, _| session.renew(messaging, id, token.principal.clone())) {
         driver.token.replace(Some(token));
     }
-    Ok(())
 }
 
 async fn write(driver: Rc<SessionDriver>) {

@@ -98,3 +98,24 @@ fn service_reports_a_narrower_token_and_resumes_with_a_wider_one() {
         assert_eq!(caller.call(command("request", name, 1).wait_for_responder()), 1);
     }
 }
+
+#[test]
+#[ignore = "needs python, node"]
+fn token_without_a_tenant_claim_connects_and_is_renewed_without_a_proxy() {
+    let builder = with_authentication().set("QUEEN_TENANCY_HEADER", "on");
+    let broker = builder.set("JWT_TRUST_TENANT_HEADER", "on").start();
+    each_language(|language| {
+        let tenant = "00000000-0000-0000-0000-00000000000a";
+        let topic = unique("topic");
+        let [ada, bob] = ["ada", "bob"].map(|sub| bearer("read-write", sub).replace("Bearer ", ""));
+        let options = json!({"urls": [broker.url()], "token": ada, "tenant": tenant});
+        let mut client = Driver::new(language, options);
+        client.run("subscribeWithSubject", &topic, ());
+        client.run("token", "", bob);
+        eventually("the session has the new token", || {
+            client.run("publish", &topic, 1);
+            client.run("nextWithSubject", &topic, ())["subject"] == "bob"
+        });
+        assert_eq!(client.run("members", &topic, ())[0]["subject"], "ada", "it has reconnected");
+    });
+}

@@ -217,6 +217,11 @@ impl LimitEntry {
         self.is_admitted()
     }
 
+    /// Makes the connection anonymous again. It is not evicted before [`Self::start_grace`].
+    pub(super) fn revoke_admission(&mut self) {
+        self.admitted.take();
+    }
+
     /// Reports that the client gets [`TOO_MANY_CONNECTIONS`].
     pub(super) fn log_rejection(&self, now: MonoTime) {
         if self.limit.balancer.limit.rejection_warning.is_due(now) {

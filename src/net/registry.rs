@@ -19,7 +19,7 @@ use super::handle::{ConnectionHandle, WaitReason};
 use super::input::BufferPool;
 use super::limit::{ConnectionLimit, Evict, LimitEntry};
 use super::websocket::WebSocket;
-use super::{ConnectionBudget, HttpService, Settings};
+use super::{AdmissionPolicy, ConnectionBudget, HttpService, Settings};
 use queen_http::{FieldSlots, ResponseStyle};
 use queen_runtime::{self as runtime, HangupWatcher, Notify, Stream, TurnQueue};
 use queen_types::limits;
@@ -282,13 +282,18 @@ impl<S: HttpService> Connections<S> {
     }
 
     /// Like [`Self::upgrade`], for a WebSocket that starts by sending `response`. It still counts
-    /// towards the connection limit.
+    /// towards the connection limit, as the `policy` of its handshake says: the earlier requests
+    /// on a proxy's connection were those of other clients.
     pub fn upgrade_to_websocket<D: 'static>(
         &self,
         request_id: RequestId,
+        policy: AdmissionPolicy,
         response: Bytes,
     ) -> io::Result<Rc<WebSocket<D>>> {
-        let (stream, socket_charge, entry) = self.hand_over(request_id)?;
+        let (stream, socket_charge, mut entry) = self.hand_over(request_id)?;
+        if policy == AdmissionPolicy::Anonymous {
+            entry.revoke_admission();
+        }
         let budgets = self.core.budgets.clone();
         let connection_budget = self.core.connection_budget.clone();
         Ok(WebSocket::new(

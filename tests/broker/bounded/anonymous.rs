@@ -182,6 +182,31 @@ fn anonymous_connections_are_evicted_at_the_limit() {
     });
 }
 
+/// A proxy sends the requests of many clients over one connection.
+#[test]
+fn session_does_not_inherit_the_admission_of_its_connection() {
+    let broker = with_auth(BrokerBuilder::any()).set("QUEEN_MAX_CONNECTIONS", 4).start();
+    let open_after_a_trusted_request = |token: &str| {
+        let mut client = broker.plain_client();
+        client.send_raw(&admin(&broker).request_bytes("GET", QUEUES, None));
+        client.read().expect(200);
+        Session::open(client.with_header("authorization", token)).kept_open()
+    };
+    let mut trusted = open_after_a_trusted_request(&bearer("admin", "root"));
+    let mut user = open_after_a_trusted_request(&end_user());
+    user.expect(200, json!({"op": "connect", "version": VERSION}));
+    let anonymous = ["none", &end_user(), "none", &end_user()].map(open_after_a_trusted_request);
+    admin(&broker).get(QUEUES).expect(200);
+
+    let mut flood = silent(&broker, 2 * RESERVE);
+    eventually("the anonymous sessions are closed", || {
+        flood.extend(silent(&broker, 1));
+        anonymous.iter().all(|session| is_closed(&session.stream()))
+    });
+    trusted.expect(200, json!({"op": "connect", "version": VERSION}));
+    user.ping();
+}
+
 #[test]
 fn clients_connect_while_anonymous_ones_keep_reconnecting() {
     let certificate = Certificate::new();

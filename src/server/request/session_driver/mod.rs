@@ -116,7 +116,8 @@ impl Sessions {
             let text = "a handshake cannot be pipelined; wait for the earlier responses";
             return Err(RequestError::bad_request(text).into());
         }
-        let socket = match connections.upgrade_to_websocket(request_id, response) {
+        let policy = handler.router.admission_policy(head);
+        let socket = match connections.upgrade_to_websocket(request_id, policy, response) {
             Ok(socket) => socket,
             Err(err) => {
                 tracing::warn!("failed to open a session: {err}");

@@ -173,6 +173,13 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
         self.trusted_bytes() <= limit / 2 && self.held_bytes() <= limit / 4
     }
 
+    /// Whether one buffer of `bytes` that can just as well wait may be added. A tenant that holds
+    /// nothing needs no spare room, because other tenants can use all of that.
+    pub fn has_spare_room_for(&self, bytes: usize) -> bool {
+        let is_first = self.tenant.is_some() && self.held_bytes() == 0;
+        self.has_spare_room() || (is_first && self.allows(bytes))
+    }
+
     /// The largest buffer that is currently allowed.
     #[inline]
     pub fn allowed_bytes(&self) -> usize {
@@ -300,6 +307,21 @@ mod tests {
         drop(charges);
         assert_eq!(budget.used_bytes(), 0);
         assert_eq!(fill(MEDIUM_BUFFER_BYTES).len(), 8);
+    }
+
+    #[test]
+    fn tenant_that_holds_nothing_needs_no_spare_room() {
+        for has_tenancy in [false, true] {
+            let budget = BufferBudget::with_tenancy(4 << 20, has_tenancy);
+            let [first, second, third] =
+                [1, 2, 3].map(|n| budget.for_tenant(TenantId::from_u128(n)));
+            let _unread = first.charge(2_700_000);
+            assert!(!first.has_spare_room_for(1 << 20));
+            assert_eq!(second.has_spare_room_for(1 << 20), has_tenancy);
+            let _unread = second.charge(2 << 20);
+            assert!(!second.has_spare_room_for(20_000));
+            assert!(!third.has_spare_room_for(2 << 20), "the part for large buffers is full");
+        }
     }
 
     #[test]

@@ -102,6 +102,30 @@ fn unread_responses_of_one_tenant_leave_room_for_others() {
 }
 
 #[test]
+fn unread_responses_of_one_tenant_do_not_hold_up_the_topics_of_others() {
+    let broker = with_tenants().set("QUEEN_MEMORY_BYTES", 256 * MIB).start();
+    let body = json!({"queue": "q", "messages": [{"payload": "x".repeat(900_000)}]});
+    client(&broker, GREEDY).post(PUSH, &body).expect(201);
+    let _unread = [1, 2, 3].map(|group| {
+        let mut client = client(&broker, GREEDY);
+        client.send("GET", &format!("/api/v1/ephemeral/pop?queue=q&group=g{group}"), None);
+        client.wait_for_response();
+        client
+    });
+    let is_short = || used_bytes(&broker, "responses") > 2 * MIB;
+    assert!(is_short());
+
+    let mut session = Session::connect(client(&broker, OTHER), json!({}));
+    let subscriber = session.subscribe("topic", json!({"credit": 3}));
+    let payloads = [20_000, 500_000, 1].map(|bytes| json!("x".repeat(bytes)));
+    for payload in &payloads {
+        session.publish("topic", payload.clone());
+    }
+    assert!(session.payloads(subscriber, 3) == payloads);
+    assert!(is_short(), "the messages have waited until the other tenant was disconnected");
+}
+
+#[test]
 fn unread_forwarded_responses_of_one_tenant_leave_credits_for_others() {
     let cluster = Cluster::start_with(with_tenants().set("QUEEN_RESPONSE_BUFFER_BYTES", 64 * MIB));
     let [_leader, follower] = cluster.brokers;

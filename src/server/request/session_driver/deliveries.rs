@@ -74,7 +74,7 @@ impl Sink for Turn<'_> {
             return false;
         }
         if payload.len() > UNBUDGETED_BYTES
-            && !(self.driver.socket.has_spare_room()
+            && !(self.driver.socket.has_spare_room_for(payload.len())
                 && self.driver.socket.fits_user_share_or_overdraft(payload.len())
                 && self.driver.session.borrow_mut().count_output().is_ok())
         {

@@ -17,6 +17,12 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
+    /// The limit for end users that share a bucket with trusted programs. It leaves those the last
+    /// quarter of the burst, unless the burst is a single message.
+    pub fn for_end_users(self) -> RateLimit {
+        RateLimit { burst: (self.burst - self.burst.div_ceil(4)).max(1), ..self }
+    }
+
     fn burst_us(self) -> u64 {
         self.burst * 1_000_000 / self.per_second
     }
@@ -84,6 +90,18 @@ mod tests {
         assert_eq!(bucket.charge(limit, 15, start), Err(2));
         assert_eq!(bucket.charge(limit, 1, start.after_ms(100)), Ok(()));
         assert_eq!(bucket.charge(limit, 1, start.after_ms(100)), Err(1));
+    }
+
+    #[test]
+    fn end_users_leave_a_quarter_of_the_burst() {
+        for (burst, expected) in [(1, [1, 0]), (2, [1, 1]), (10, [7, 3]), (100, [75, 25])] {
+            let limit = RateLimit { per_second: burst, burst };
+            let bucket = Bucket::default();
+            let drain = |limit| {
+                (0..).take_while(|_| bucket.charge(limit, 1, MonoTime::ZERO).is_ok()).count()
+            };
+            assert_eq!([limit.for_end_users(), limit].map(drain), expected);
+        }
     }
 
     #[test]

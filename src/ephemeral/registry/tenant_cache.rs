@@ -50,12 +50,13 @@ impl TenantCache {
         registry: &QueueRegistry,
         tenant: TenantId,
         messages: u64,
+        is_end_user: bool,
         now: MonoTime,
     ) -> Result<(), RequestError> {
         // Upgrading the reference would write to a cache line that all shards share.
         match self.entries.get(&tenant).filter(|cached| cached.shared.strong_count() > 0) {
-            Some(cached) => cached.rate.charge(messages, now),
-            None => self.get(registry, tenant)?.rate().charge(messages, now),
+            Some(cached) => cached.rate.charge(messages, is_end_user, now),
+            None => self.get(registry, tenant)?.rate().charge(messages, is_end_user, now),
         }
     }
 }

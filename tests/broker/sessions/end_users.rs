@@ -298,3 +298,17 @@ fn other_users_work_during_an_attack_by_every_means() {
     assert!(page["members"].as_array().unwrap().iter().any(|it| it["subject"] == "victim"));
     assert!(broker.peak_resident_bytes() - before < 128 * MIB as u64);
 }
+
+#[test]
+fn users_leave_a_quarter_of_the_tenants_burst() {
+    for (burst, trusted_messages) in [(100, 25), (1, 0)] {
+        let builder = with_auth().set("QUEEN_EPHEMERAL_RATE", 1);
+        let broker = builder.set("QUEEN_EPHEMERAL_BURST", burst).start();
+        let mut ada = user(&broker, "ada");
+        ada.publish("q", 1);
+        for frame in [Frame::publish("q", 1), Frame::call("q", 1).with_timeout_ms(1)] {
+            assert!((0..150).any(|_| ada.request(frame.clone()).name == "rate_limited"));
+        }
+        queue(&broker, "q").push(&vec![json!(1); trusted_messages]);
+    }
+}

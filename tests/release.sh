@@ -49,7 +49,7 @@ port=26632
 cluster=(env TMPDIR="$(fast_temp_dir)" bash tuning/cluster.sh --broker "$debug_broker" --port "$port")
 for proxy in haproxy nginx; do
   step "cluster behind $proxy" "${cluster[@]}" --proxy "$proxy" -- python3 tests/clients/load_balancer.py
-  step "limits of $proxy" python3 tests/clients/proxy_limits.py "$proxy"
+  step "limits and tenants of $proxy" python3 tests/clients/proxy_limits.py "$proxy" "$debug_broker"
 done
 step "deploys through HAProxy" env QUEEN_TEST_HAPROXY="$(PATH=$PATH:/usr/sbin command -v haproxy)" \
   "${cargo_test[@]}" --test broker deploys_lose_no_calls -- --ignored

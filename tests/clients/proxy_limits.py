@@ -1,10 +1,11 @@
 """Tests that a proxy configuration of tuning/ does what docs/operations/security.md asks of it.
 
-python3 tests/clients/proxy_limits.py haproxy|nginx
+python3 tests/clients/proxy_limits.py haproxy|nginx BROKER
 
-Each test enables TLS and lowers one limit, so that a slow machine reaches it. A stub replaces the brokers.
+Each test enables TLS. A test of a limit lowers it, so that a slow machine reaches it, and a stub replaces the brokers.
 """
 
+import json
 import os
 import re
 import socket
@@ -13,13 +14,13 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
-from http.client import HTTPSConnection
+from http.client import HTTPConnection, HTTPSConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Thread
 
-PROXY = sys.argv[1]
+PROXY, BROKER = sys.argv[1:]
 SAMPLE = Path(__file__).parents[2] / "tuning" / {"haproxy": "haproxy.cfg", "nginx": "nginx.conf"}[PROXY]
 TRUSTED, ATTACKER, VISITOR = "127.0.0.1", "127.0.0.2", "127.0.0.3"
 CLOSED = "closed without a response"
@@ -27,11 +28,14 @@ TIMEOUT_S = 30
 # HAProxy checks the handshake. These are the example values of RFC 6455.
 KEY, ACCEPT = "dGhlIHNhbXBsZSBub25jZQ==", "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
 UPGRADE_REQUEST = {"Connection": "upgrade", "Upgrade": "websocket", "Sec-WebSocket-Key": KEY}
+A, B = "6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e90", "6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e91"
 UPGRADE_RESPONSE = f"101 OK\r\nConnection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Accept: {ACCEPT}"
 
 
 class Stub(BaseHTTPRequestHandler):
     def do_GET(self):
+        if self.path == "/evicted":
+            return
         is_session = "Upgrade" in self.headers
         head = UPGRADE_RESPONSE if is_session else "200 OK\r\nConnection: close"
         with suppress(ConnectionError):
@@ -40,13 +44,13 @@ class Stub(BaseHTTPRequestHandler):
                 self.rfile.read()
 
 
-def configuration(edits):
+def configuration(edits, broker_port):
     text = re.sub(r"# (bind |listen |ssl_)", r"\1", SAMPLE.read_text())
     for old, new in edits.items():
-        text = text.replace(old, new)
+        text = re.sub(old, new, text)
     text = re.sub(r".*:6632.*", "", text)
     text = re.sub(r":?443 ssl", f"127.0.0.1:{port} ssl", text)
-    text = re.sub(r":663[345]", f":{stub.server_port}", text)
+    text = re.sub(r":663[345]", f":{broker_port or stub.server_port}", text)
     text = text.replace("/etc/ssl/private", directory)
     if PROXY == "haproxy":
         # Only root can change the user, and a slow stub would fail its health checks.
@@ -56,9 +60,9 @@ def configuration(edits):
 
 
 @contextmanager
-def proxy(edits):
+def proxy(edits, broker_port=None):
     path = Path(directory, SAMPLE.name)
-    path.write_text(configuration(edits))
+    path.write_text(configuration(edits, broker_port))
     options = ["-db", "-f", path] if PROXY == "haproxy" else ["-p", directory, "-c", path]
     with subprocess.Popen([PROXY, *options], env={"PATH": os.environ["PATH"] + ":/usr/sbin"}) as process:
         try:
@@ -132,9 +136,99 @@ def bandwidth_is_limited():
             assert_only_the_attacker_gets(429)
 
 
+def evictions_take_no_broker_out():
+    with proxy({}):
+        assert [get(ATTACKER, "/evicted") for _ in range(3)] == [502] * 3
+        assert get(TRUSTED) == 200
+
+
+def http2_is_refused():
+    """Each of its streams would hold a connection at a broker."""
+    offering = ssl.create_default_context(cafile=Path(directory, "queen.pem"))
+    offering.set_alpn_protocols(["h2", "http/1.1"])
+    with proxy({}):
+        for context in offering, tls:
+            plain = socket.create_connection(("127.0.0.1", port), TIMEOUT_S)
+            with context.wrap_socket(plain, server_hostname="127.0.0.1") as connection:
+                assert connection.selected_alpn_protocol() == ("http/1.1" if context is offering else None)
+                connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0")
+                assert connection.recv(5) in (b"HTTP/", b"")
+
+
+@contextmanager
+def broker(**settings):
+    """Yields the port of a broker with tenancy."""
+    ready = Path(directory, "url")
+    ready.write_text("")
+    flags = ["--port=0", "--durable=off", "--shards=1", "--pin=off", "--log=error", f"--ready-file={ready}"]
+    with subprocess.Popen([BROKER, *flags], env={"QUEEN_TENANCY_HEADER": "on", **settings}) as process:
+        try:
+            while not ready.read_text():
+                assert process.poll() is None
+                time.sleep(0.05)
+            yield int(ready.read_text().split(":")[-1])
+        finally:
+            process.terminate()
+
+
+def members(connection, headers):
+    """Returns the labels of the topic's members, or the status."""
+    connection.request("GET", "/api/v1/ephemeral/queues/topic/members", headers=headers)
+    response = connection.getresponse()
+    body = response.read()
+    return [member["label"] for member in json.loads(body)["members"]] if response.status == 200 else response.status
+
+
+def subscribe(connection, headers, label, **fields):
+    """Opens a session, which subscribes with `label`. Returns the status of its last operation."""
+    headers = headers | UPGRADE_REQUEST | {"Sec-WebSocket-Version": "13"}
+    connection.request("GET", "/api/v1/ephemeral/session", headers=headers)
+    if (status := connection.getresponse().status) != 101:
+        return status
+    stream = connection.sock.makefile("rb")
+    for frame in {"op": "connect", "version": 2, **fields}, {"op": "subscribe", "queue": "topic", "label": label}:
+        text = json.dumps(frame | {"id": 1}).ljust(126).encode()
+        # A mask of zeros leaves the data unchanged.
+        connection.sock.sendall(b"\x81\xfe" + len(text).to_bytes(2, "big") + bytes(4) + text)
+        length = stream.read(2)[1]
+        length = length if length < 126 else int.from_bytes(stream.read(2), "big")
+        if (status := json.loads(stream.read(length))[0]["status"]) != 200:
+            break
+    return status
+
+
+def client_cannot_choose_its_tenant():
+    enable_tenant = {
+        r"# (geo |    default |    192|}|location /api|if \(|proxy_set_header |http-request )": r"\1",
+        "192.0.2.0/24": "127.0.0.0/31",
+    }
+    trusting = {"JWT_ENABLED": "on", "JWT_SECRET": "x" * 32, "JWT_TRUST_TENANT_HEADER": "on"}
+    for settings, role in ({}, None), (trusting, "read-write"), (trusting, "admin"):
+        token = role and subprocess.check_output([BROKER, "token", role], env=settings, text=True).strip()
+        authorization = {"Authorization": f"Bearer {token}"} if token else {}
+        with broker(**settings) as broker_port, proxy(enable_tenant, broker_port), ExitStack() as stack:
+            expected = []
+            for header in None, A, B, "acme":
+                headers = {"x-queen-tenant": header} if header else {}
+                for frame, status in (None, 200), (A, 200), (B, 403):
+                    session, label = stack.enter_context(connect(TRUSTED)), f"{header} {frame}"
+                    assert subscribe(session, headers, label, token=token, tenant=frame) == status, (role, label)
+                    expected += [label] if status == 200 else []
+                with connect(TRUSTED) as mapped, connect(VISITOR) as unmapped:
+                    assert sorted(members(mapped, headers | authorization)) == sorted(expected)
+                    assert members(unmapped, headers | authorization) == 403
+                with connect(VISITOR) as unmapped:
+                    assert subscribe(unmapped, headers, "unmapped", token=token, tenant=A) == 403
+            with closing(HTTPConnection("127.0.0.1", broker_port)) as direct:
+                assert len(members(direct, authorization | {"x-queen-tenant": A})) == len(expected)
+                assert members(direct, authorization | {"x-queen-tenant": B}) == []
+            assert get(TRUSTED, "/api/v1/system/ephemeral") == 403
+
+
 tests = [private_routes_are_blocked, sessions_are_limited, request_rate_is_limited]
+tests += [evictions_take_no_broker_out, client_cannot_choose_its_tenant]
 if PROXY == "haproxy":
-    tests += [connection_rate_is_limited, bandwidth_is_limited]
+    tests += [connection_rate_is_limited, bandwidth_is_limited, http2_is_refused]
 
 stub = ThreadingHTTPServer(("127.0.0.1", 0), Stub)
 Thread(target=stub.serve_forever, daemon=True).start()

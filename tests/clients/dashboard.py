@@ -261,6 +261,43 @@ def check_stuck_group():
     see_value("Payload", '{"id":1}')
 
 
+def check_dot_segments():
+    """Browsers shorten such a path, so "Skip message" would seek the whole queue."""
+    pop = "pop/queue/dots/partition/{}?consumerGroup=g&subscriptionMode=all&batch=1"
+    for partition in "..", "other":
+        api("push", {"items": [{"queue": "dots", "partition": partition, "payload": n} for n in range(2)]})
+    api(pop.format(".."))
+    visit("groups/g/dots", "Skip message")
+    page.get_by_role("button", name="Skip message").click()
+    page.locator("dialog [type=submit]").click()
+    alert = page.locator("dialog [role=alert]")
+    expect(alert).to_contain_text("curl --path-as-is")
+    method, path, body = alert.inner_text().split(": ")[-1].split()
+    page.keyboard.press("Escape")
+
+    flags = [f"-H{name}: {value}" for name, value in headers(TENANT).items()]
+    subprocess.check_output(["curl", "-sf", "--path-as-is", *flags, "-X", method, "-d", body, URL + path])
+    assert [api(pop.format(name))["messages"][0]["data"] for name in ("..", "other")] == [1, 0]
+    api("resources/queues/dots", method="DELETE")
+
+
+def check_ignored_tenant():
+    def proxy(route):
+        route.continue_(headers=route.request.headers | {"x-queen-tenant": OTHER_TENANT})
+
+    expect(page.locator("aside")).to_contain_text(TENANT)
+    page.route("**/api/v1/**", proxy)
+    page.reload()
+    expect(page.locator(".banner")).to_contain_text("is ignored")
+    expect(page.locator("aside")).not_to_contain_text(TENANT)
+    page.screenshot(path=f"{SCREENSHOT_DIR}/ignored-tenant.png")
+    act("Change tenant", tenant="")
+    expect(page.locator(".banner")).to_have_count(0)
+    page.unroute("**/api/v1/**")
+    act("Set token or tenant", tenant=TENANT)
+    expect(page.locator("aside")).to_contain_text(TENANT)
+
+
 def check_scenario():
     api(f"system/grants/{SCENARIO_TENANT}", {"enabled": True}, "PUT")
     with scenario(URL, headers(SCENARIO_TENANT)):
@@ -411,6 +448,8 @@ def check_first_call():
             script = page.locator("main pre").inner_text() + "\nkill $!"
             assert '{"payload":"Hello!"}' in subprocess.check_output(script, shell=True, env=path, text=True)
             expect(page.locator("main")).not_to_contain_text("Make a first call")
+            act("Set token or tenant", tenant=TENANT)
+            expect(page.locator(".banner")).to_contain_text("QUEEN_TENANCY_HEADER is off")
         finally:
             broker.kill()
 
@@ -431,6 +470,8 @@ with sync_playwright() as playwright:
         check_failing_jobs()
         check_paging()
         check_keys_and_timers()
+        check_dot_segments()
+        check_ignored_tenant()
         check_scenario()
         check_services()
         check_many_queues()

@@ -1,6 +1,6 @@
 // Calls to the broker. The token and tenant are kept only until the tab closes.
 
-import { useEffect, useLayoutEffect, useState } from "./vendor/preact.js";
+import { useEffect, useLayoutEffect, useMemo, useState } from "./vendor/preact.js";
 
 const REFRESH_MS = 2000;
 const PAUSE_MS_MAX = 10_000;
@@ -21,9 +21,19 @@ const keepIntegers = (_, value, context) =>
 
 export const parseJson = (text) => JSON.parse(text, keepIntegers);
 
+/** A browser removes the segments `.` and `..`, even if escaped, and would call another route. */
+function rejectDotSegments(method, path, body) {
+  const segments = path.split("?")[0].split("/");
+  const name = segments.find((segment) => segment === "." || segment === "..");
+  if (!name) return;
+  const request = [method, `/api/v1/${path}`, JSON.stringify(body)].join(" ").trim();
+  throw new Error(`A browser cannot put the name "${name}" in a path. Send this with curl --path-as-is: ${request}`);
+}
+
 /** A path without a leading slash is below /api/v1. Errors have the HTTP `status`. */
-export async function call(method, path, body, timeoutMs = TIMEOUT_MS) {
-  const { token, tenant } = sessionStorage;
+export async function call(method, path, body, { timeoutMs = TIMEOUT_MS, tenant = sessionStorage.tenant } = {}) {
+  rejectDotSegments(method, path, body);
+  const { token } = sessionStorage;
   const headers = {
     ...(token && { authorization: `Bearer ${token}` }),
     ...(tenant && { "x-queen-tenant": tenant }),
@@ -44,7 +54,7 @@ export async function call(method, path, body, timeoutMs = TIMEOUT_MS) {
   });
 }
 
-export const get = (path, timeoutMs) => call("GET", path, undefined, timeoutMs);
+export const get = (path, timeoutMs) => call("GET", path, undefined, { timeoutMs });
 
 export const emit = (name, detail) => dispatchEvent(new CustomEvent(name, { detail }));
 
@@ -78,4 +88,17 @@ export function usePolling(load, inputs = []) {
     return () => (active = false);
   }, [actions, ...inputs]);
   return result;
+}
+
+/** Whether the broker ignores the tenant that is set. Only then does it accept a malformed one. */
+export function useIsTenantIgnored(session) {
+  // The broker counts a rejected probe as an error, so a session stops at its first result.
+  const probe = useMemo(() => ({}), [session]);
+  const send = () =>
+    call("GET", "activity/queues?limit=1", undefined, { tenant: "probe" }).then(
+      () => true,
+      (error) => (error.status === 400 ? false : Promise.reject(error)),
+    );
+  const load = async () => Boolean(sessionStorage.tenant) && (probe.result ??= await send());
+  return usePolling(load, [session]).data;
 }

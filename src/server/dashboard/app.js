@@ -1,7 +1,7 @@
 // The page frame. Locations have the form #/section/name/tab.
 
 import { html, render, useEffect, useState } from "./vendor/preact.js";
-import { useEvent } from "./api.js";
+import { useEvent, useIsTenantIgnored } from "./api.js";
 import { Dialog, Header, Links, SignIn } from "./components.js";
 import { Connections } from "./connections.js";
 import { DeadLetters, Keys, Namespaces, QueueTimers, TimersPage } from "./data.js";
@@ -51,12 +51,18 @@ function focusSearch(event) {
   document.querySelector("[type=search]")?.focus();
 }
 
+const IgnoredTenant = () => html`<div class="banner" role="alert">
+  <span><b>The tenant that you have set is ignored</b>, because a proxy replaces it or QUEEN_TENANCY_HEADER is off. These pages may show and change the data of another tenant.</span>
+  <${SignIn} label="Change tenant" />
+</div>`;
+
 function App() {
   const [[section, name, tab], setLocation] = useState(parseLocation);
   const [session, setSession] = useState(0);
   const [action, setAction] = useState();
   const [toast, setToast] = useState();
   const [menuOpen, setMenuOpen] = useState(false);
+  const isTenantIgnored = useIsTenantIgnored(session);
   useEvent("hashchange", () => setMenuOpen(false));
   useEvent("hashchange", () => setLocation(parseLocation()));
   useEvent("session-change", () => setSession((count) => count + 1));
@@ -75,7 +81,7 @@ function App() {
       <strong><img src="dashboard/icon.svg" alt="" width="24" />queen</strong>
       <button class="menu" aria-expanded=${menuOpen} onClick=${() => setMenuOpen(!menuOpen)}>Menu</button>
       <${Links} label="Sections" links=${links} current=${title} />
-      ${sessionStorage.tenant && html`<small class="muted">Tenant ${sessionStorage.tenant}</small>`}
+      ${sessionStorage.tenant && !isTenantIgnored && html`<small class="muted">Tenant ${sessionStorage.tenant}</small>`}
       <${SignIn} label="Set token or tenant" />
       <select aria-label="Theme" value=${localStorage.theme} onChange=${(event) => setTheme(event.target.value)}>
         <option value="system">System theme</option><option value="light">Light theme</option><option value="dark">Dark theme</option>
@@ -83,6 +89,7 @@ function App() {
     </aside>
     <div>
       <${PausedBanner} />
+      ${isTenantIgnored && html`<${IgnoredTenant} />`}
       <main key=${[session, section, name].join("/")}><${(name && Item) || List} ...${{ section, name, tab, title }} /></main>
     </div>
     ${action && html`<${Dialog} ...${action} onClose=${() => setAction()} />`}

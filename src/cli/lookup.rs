@@ -1,5 +1,5 @@
 //! Checks the names that a command was given, because the broker creates a misspelt queue or group
-//! on first use, and ignores the tenant if tenancy is off.
+//! on first use, and ignores the tenant if tenancy is off or a proxy sets it.
 
 use std::time::Duration;
 
@@ -77,8 +77,8 @@ pub(super) fn require_group(client: &Client, queue: &str, group: &str) -> CliRes
     Err(CliError::NotFound(format!("{queue} has no group {label}; {remedy}")))
 }
 
-/// Fails if the broker would ignore the tenant, so that the command would act on the default
-/// tenant's data. Only such a broker accepts a malformed tenant header.
+/// Fails if the broker would ignore the tenant, so that the command could act on another
+/// tenant's data. Only then does a request with a malformed tenant header succeed.
 pub(super) fn require_tenancy(options: &Options) -> CliResult {
     let Some(tenant) = &options.tenant else {
         return Ok(());
@@ -87,10 +87,11 @@ pub(super) fn require_tenancy(options: &Options) -> CliResult {
         return Ok(());
     }
     let probe = Client::new(Options { tenant: Some("probe".to_owned()), ..options.clone() });
-    if probe.get::<Value>("ephemeral/queues?limit=1").is_err() {
+    // This route needs no grant or database, and cannot be paused.
+    if probe.get::<Value>("activity/queues?limit=1").is_err() {
         return Ok(());
     }
-    let text = "the broker ignores tenants, because QUEEN_TENANCY_HEADER is off; remove --tenant \
-                and QUEEN_TENANT";
+    let text = "the tenant would be ignored, because QUEEN_TENANCY_HEADER is off or a proxy replaces \
+                x-queen-tenant; remove --tenant and QUEEN_TENANT";
     Err(CliError::Usage(text.to_owned()))
 }

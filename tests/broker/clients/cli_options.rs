@@ -44,7 +44,11 @@ fn options_without_effect_are_reported() {
 fn tenant_is_rejected_by_a_broker_without_tenancy() {
     let push = format!("push q -e 1 --tenant {TENANT}");
     let broker = BrokerBuilder::any().start();
-    Shell::at(&broker).run(&[(&push, 2, "QUEEN_TENANCY_HEADER"), ("pop q -e", 3, "no messages")]);
+    let shell = Shell::at(&broker);
+    shell.run(&[(&push, 2, "QUEEN_TENANCY_HEADER"), ("pop q -e", 3, "no messages")]);
+    let pause = serde_json::json!({"enabled": false});
+    broker.plain_client().post("/api/v1/system/ephemeral", &pause).expect(200);
+    shell.run(&[(&push, 2, "or a proxy replaces")]);
     let broker = BrokerBuilder::any().set("QUEEN_TENANCY_HEADER", "on").start();
     Shell::at(&broker).run(&[(&push, 0, "")]);
 }

@@ -31,8 +31,8 @@ class Socket extends WebSocket {
     const tcp = tcpOptions(timeoutMs);
     const createConnection = proxy && tunnel(proxy, url.startsWith("wss:"), tcp, timeoutMs);
     const messages = { maxPayload: 0, perMessageDeflate: false, skipUTF8Validation: true };
-    // With a token here, a broker that trusts this header would refuse its renewal.
-    const headers = tenant && { "x-queen-tenant": tenant };
+    // Send no `Authorization`: a broker that trusts `x-queen-tenant` could then reject `renew`.
+    const headers = tenant && { "x-queen-tenant": Buffer.from(tenant).toString("latin1") };
     super(url, { ...tcp, createConnection, headers, ...tls, ...messages });
     this.on("upgrade", (response) => (this.#stream = response.socket));
     this.on("unexpected-response", async (_request, response) => {

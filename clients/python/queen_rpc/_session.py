@@ -68,8 +68,8 @@ class Session(WSListener):
             lambda: self,
             f"{'wss' if is_secure else 'ws'}://{self.url.netloc}{path}",
             ssl_context=settings.tls if is_secure else None,
-            # With a token here, a broker that trusts this header would refuse its renewal.
-            extra_headers={"x-queen-tenant": settings.tenant} if settings.tenant else None,
+            # Send no `Authorization`: a broker that trusts `x-queen-tenant` could then reject `renew`.
+            extra_headers={"x-queen-tenant": str(settings.tenant)} if settings.tenant else None,
             proxy=self.proxy,
             socket_factory=open_socket,
             websocket_handshake_timeout=None,

@@ -39,8 +39,8 @@ pub(crate) async fn open(
     on_ping: impl Fn(Vec<u8>) + Send + 'static,
 ) -> io::Result<(Reader, Writer)> {
     let mut request = url.into_client_request().map_err(io::Error::other)?;
-    // With a token here, a broker that trusts this header would refuse its renewal.
-    if let Some(tenant) = tenant {
+    // Send no `Authorization`: a broker that trusts `x-queen-tenant` could then reject `renew`.
+    if let Some(tenant) = tenant.filter(|tenant| tenant.is_ascii()) {
         request.headers_mut().insert("x-queen-tenant", tenant.parse().map_err(io::Error::other)?);
     }
     let (request, key) = generate_request(request).map_err(io::Error::other)?;

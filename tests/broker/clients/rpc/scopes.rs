@@ -119,3 +119,16 @@ fn token_without_a_tenant_claim_connects_and_is_renewed_without_a_proxy() {
         assert_eq!(client.run("members", &topic, ())[0]["subject"], "ada", "it has reconnected");
     });
 }
+
+#[test]
+#[ignore = "needs python, node"]
+fn broker_reports_a_tenant_that_is_not_a_uuid() {
+    let broker = BrokerBuilder::any().set("QUEEN_TENANCY_HEADER", "on").start();
+    each_language(|language| {
+        for tenant in ["acme", "租户"] {
+            let options = json!({"urls": [broker.url()], "tenant": tenant});
+            let outcome = Driver::new(language, options).call(command("publish", "topic", 1));
+            assert_eq!(outcome, "ephemeral_bad_request");
+        }
+    });
+}

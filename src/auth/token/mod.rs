@@ -264,11 +264,9 @@ pub enum AuthError {
     MissingTenant,
     #[error("token is bound to another tenant; check x-queen-tenant and QUEEN_TENANCY_HEADER")]
     OtherTenant,
-    #[error("connect names another tenant than x-queen-tenant, which a proxy may have set")]
+    #[error("the tenant in connect differs from x-queen-tenant, which a proxy may have set")]
     OtherTenantInFrame,
-    #[error(
-        "a token without a tenant claim cannot replace that of the handshake; reconnect with it"
-    )]
+    #[error("a token without a tenant claim cannot replace the handshake's token; reconnect")]
     OtherToken,
     #[error("this route affects all tenants; use an admin token without a tenant claim")]
     BoundToTenant,
@@ -331,7 +329,7 @@ pub enum TokenState<'a> {
 #[derive(Debug)]
 pub struct SessionToken {
     pub principal: Principal,
-    text: Box<[u8]>,
+    text: Arc<[u8]>,
     /// Relative to the Unix epoch, and including the clock skew.
     expires_at: Duration,
     keys_version: u64,
@@ -376,12 +374,12 @@ impl Authenticator {
     /// Like [`Self::authorize`], for the token of a session. An end user does not need `needed`.
     pub fn authorize_session(
         &self,
-        text: Box<[u8]>,
+        text: Arc<[u8]>,
         needed: Access,
     ) -> Result<SessionToken, AuthError> {
         let principal = self.authorize_token(&text, Access::Authenticated, SystemTime::now())?;
         principal.require_unless_end_user(needed)?;
-        let expires_at = self.verified.borrow().get(&text).map(|token| token.expires_at);
+        let expires_at = self.verified.borrow().get(&*text).map(|token| token.expires_at);
         Ok(SessionToken {
             principal,
             text,

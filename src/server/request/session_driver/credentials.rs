@@ -2,6 +2,8 @@
 //!
 //! A proxy sees the handshake but no frame, so a frame must not undo what the proxy has decided.
 
+use std::sync::Arc;
+
 use crate::routing::router::Router;
 use queen_api::ApiError;
 use queen_auth::{self as auth, Access, AuthError, SessionToken, TenantError};
@@ -11,12 +13,13 @@ use queen_types::{RequestError, TenantId};
 /// The role that opens a session, besides `end-user`. Operations that consume messages need more.
 const SESSION_ACCESS: Access = Access::Write;
 
+const TENANT_REQUIRED: &str = "connect needs a UUID as its tenant, or in one x-queen-tenant header";
 const HEADER_REQUIRED: &str = "a token without a tenant claim needs the header x-queen-tenant in \
     the handshake; a browser cannot send it, so the proxy must set it";
 
 /// The token and tenant in the headers of a handshake.
 pub(super) struct Credentials {
-    token: Option<Box<[u8]>>,
+    token: Option<Arc<[u8]>>,
     tenant: Result<TenantId, TenantError>,
     /// Authentication is disabled, or `JWT_SKIP_PATHS` has the route.
     is_exempt: bool,
@@ -52,25 +55,18 @@ impl Credentials {
         token: Option<&str>,
         tenant: Option<&str>,
     ) -> Result<(TenantId, Option<SessionToken>), ApiError> {
-        let token = match token.map(str::as_bytes).or(self.token.as_deref()) {
-            _ if self.is_exempt => None,
-            text => Some(self.authorize(router, text.ok_or(AuthError::Missing)?)?),
-        };
-        let header = match self.tenant {
-            Err(TenantError::Missing) => None,
-            header => Some(header.map_err(|err| RequestError::bad_request(err.to_string()))?),
-        };
-        let no_tenant = || {
-            let text = "connect needs a UUID as its tenant, or in one x-queen-tenant header";
-            RequestError::bad_request(text)
-        };
-        let frame = tenant.filter(|_| router.tenancy);
-        let frame = frame.map(|text| TenantId::parse(text).ok_or_else(no_tenant)).transpose()?;
+        let text = token.map(|token| token.as_bytes().into()).or_else(|| self.token.clone());
+        let authorize = || self.authorize(router, text.ok_or(AuthError::Missing)?);
+        let token = if self.is_exempt { None } else { Some(authorize()?) };
         let claim = token.as_ref().and_then(|token| token.principal.tenant());
-        let tenant = header.or(frame).or(claim).ok_or_else(no_tenant)?;
-        if frame.is_some_and(|frame| frame != tenant) {
-            return Err(AuthError::OtherTenantInFrame.into());
-        }
+        let in_frame = tenant.filter(|_| router.tenancy).map(TenantId::parse);
+        let tenant = match (self.tenant, in_frame) {
+            (Err(TenantError::Missing), in_frame) => in_frame.unwrap_or(claim),
+            (Err(_), _) | (_, Some(None)) => None,
+            (Ok(header), Some(Some(it))) if it != header => Err(AuthError::OtherTenantInFrame)?,
+            (Ok(header), _) => Some(header),
+        };
+        let tenant = tenant.ok_or_else(|| RequestError::bad_request(TENANT_REQUIRED))?;
         if claim.is_some_and(|claim| claim != tenant) {
             return Err(AuthError::OtherTenant.into());
         }
@@ -80,16 +76,21 @@ impl Credentials {
     /// Verifies the token of a `connect` or `renew` frame.
     ///
     /// # Errors
-    /// It does not permit a session. Or only the tenant header can bind it to a tenant, and that is
-    /// missing, or the proxy may have derived it from another token.
-    pub(super) fn authorize(&self, router: &Router, text: &[u8]) -> Result<SessionToken, ApiError> {
+    /// The token does not permit a session. Or it has no tenant claim, and the handshake had no
+    /// tenant header, or another token from which a proxy may have derived that header.
+    pub(super) fn authorize(
+        &self,
+        router: &Router,
+        text: Arc<[u8]>,
+    ) -> Result<SessionToken, ApiError> {
         let authenticator = router.authenticator.as_ref().expect("the session needs a token");
-        let token = authenticator.authorize_session(text.into(), SESSION_ACCESS)?;
+        let is_replacement = self.token.as_ref().is_some_and(|first| *first != text);
+        let token = authenticator.authorize_session(text, SESSION_ACCESS)?;
         if router.tenancy && token.principal.lacks_tenant() {
             if self.tenant == Err(TenantError::Missing) {
                 return Err(RequestError::bad_request(HEADER_REQUIRED).into());
             }
-            if self.token.as_deref().is_some_and(|first| first != text) {
+            if is_replacement {
                 return Err(AuthError::OtherToken.into());
             }
         }

@@ -267,9 +267,9 @@ fn execute_frame(
             let verified = credentials.connect(router, token.as_deref(), tenant.as_deref());
             verified.and_then(|(tenant, token)| connect(driver, id, tenant, token, *names))
         }
-        Ok(Operation::Renew { token }) if has_token => {
-            credentials.authorize(router, token.as_bytes()).map(|token| renew(driver, id, token))
-        }
+        Ok(Operation::Renew { token }) if has_token => credentials
+            .authorize(router, token.as_bytes().into())
+            .map(|token| renew(driver, id, token)),
         operation => return execute(operation),
     };
     if let Err(err) = result {

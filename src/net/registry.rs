@@ -20,7 +20,7 @@ use super::input::BufferPool;
 use super::limit::{ConnectionLimit, Evict, LimitEntry};
 use super::websocket::WebSocket;
 use super::{AdmissionPolicy, ConnectionBudget, HttpService, Settings};
-use queen_http::{FieldSlots, ResponseStyle};
+use queen_http::{FieldSlots, Head, ResponseStyle};
 use queen_runtime::{self as runtime, HangupWatcher, Notify, Stream, TurnQueue};
 use queen_types::limits;
 use queen_types::{BufferBudgets, BufferCharge, MonoTime, RequestId, RequestTag, TenantId};
@@ -282,18 +282,16 @@ impl<S: HttpService> Connections<S> {
     }
 
     /// Like [`Self::upgrade`], for a WebSocket that starts by sending `response`. It still counts
-    /// towards the connection limit, as the `policy` of its handshake says: the earlier requests
-    /// on a proxy's connection were those of other clients.
+    /// towards the connection limit, but is admitted only if its own `handshake` allows that.
     pub fn upgrade_to_websocket<D: 'static>(
         &self,
         request_id: RequestId,
-        policy: AdmissionPolicy,
+        handshake: &Head<'_>,
         response: Bytes,
     ) -> io::Result<Rc<WebSocket<D>>> {
-        let (stream, socket_charge, mut entry) = self.hand_over(request_id)?;
-        if policy == AdmissionPolicy::Anonymous {
-            entry.revoke_admission();
-        }
+        let handle = self.handle_for(request_id).ok_or(io::ErrorKind::NotConnected)?;
+        self.core.revoke_if_anonymous(&handle, handshake);
+        let (stream, socket_charge, entry) = self.hand_over(request_id)?;
         let budgets = self.core.budgets.clone();
         let connection_budget = self.core.connection_budget.clone();
         Ok(WebSocket::new(
@@ -427,6 +425,18 @@ impl<S: HttpService> Shared<S> {
         drop(handles);
         self.service().connections_changed(open, self.next_generation.get());
         handle
+    }
+
+    /// Keeps an anonymous request from holding the admission of a connection that a proxy reuses.
+    pub(super) fn revoke_if_anonymous(&self, handle: &Rc<HandleOf<S>>, head: &Head<'_>) {
+        if handle.is_admitted.get()
+            && self.service().admission_policy(head) == AdmissionPolicy::Anonymous
+            && let Some(entry) = &mut *handle.limit_entry.borrow_mut()
+        {
+            handle.is_admitted.set(false);
+            entry.revoke_admission();
+            entry.start_grace(runtime::now(), Rc::<HandleOf<S>>::downgrade(handle));
+        }
     }
 
     /// Removes a connection, after which [`Connections::respond`] returns `false` for its requests.

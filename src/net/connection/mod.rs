@@ -355,6 +355,7 @@ impl<S: HttpService> ConnectionTask<S> {
     /// Asks the service to check the head before the body is read. Returns `true` if it rejected
     /// the request, in which case the connection's final response has been queued.
     fn rejected_before_body(&self, head: &Head<'_>, is_large: bool) -> bool {
+        self.core.revoke_if_anonymous(&self.handle, head);
         let style = ResponseStyle { keep_alive: false, ..ResponseStyle::of(head) };
         let mut response = BytesMut::new();
         let rejected = self.core.service().reject_before_body(head, is_large, style, &mut response);

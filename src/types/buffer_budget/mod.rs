@@ -173,9 +173,9 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
         self.trusted_bytes() <= limit / 2 && self.held_bytes() <= limit / 4
     }
 
-    /// Whether one buffer of `bytes` that can just as well wait may be added. A tenant that holds
-    /// nothing needs no spare room, because other tenants can use all of that.
-    pub fn has_spare_room_for(&self, bytes: usize) -> bool {
+    /// Whether one buffer of `bytes` that can just as well wait may be added. A tenant without
+    /// buffers needs no spare room, so that other tenants cannot block it.
+    pub fn allows_deferrable(&self, bytes: usize) -> bool {
         let is_first = self.tenant.is_some() && self.held_bytes() == 0;
         self.has_spare_room() || (is_first && self.allows(bytes))
     }
@@ -316,11 +316,11 @@ mod tests {
             let [first, second, third] =
                 [1, 2, 3].map(|n| budget.for_tenant(TenantId::from_u128(n)));
             let _unread = first.charge(2_700_000);
-            assert!(!first.has_spare_room_for(1 << 20));
-            assert_eq!(second.has_spare_room_for(1 << 20), has_tenancy);
+            assert!(!first.allows_deferrable(1 << 20));
+            assert_eq!(second.allows_deferrable(1 << 20), has_tenancy);
             let _unread = second.charge(2 << 20);
-            assert!(!second.has_spare_room_for(20_000));
-            assert!(!third.has_spare_room_for(2 << 20), "the part for large buffers is full");
+            assert!(!second.allows_deferrable(20_000));
+            assert!(!third.allows_deferrable(2 << 20), "the part for large buffers is full");
         }
     }
 

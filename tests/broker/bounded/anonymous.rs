@@ -208,6 +208,29 @@ fn session_does_not_inherit_the_admission_of_its_connection() {
 }
 
 #[test]
+fn stalled_anonymous_request_does_not_inherit_the_admission_of_its_connection() {
+    let broker = with_auth(BrokerBuilder::any()).set("QUEEN_MAX_CONNECTIONS", 2).start();
+    let stall = |framing: &str| {
+        let mut client = broker.plain_client();
+        client.send_raw(&admin(&broker).request_bytes("GET", QUEUES, None));
+        client.read().expect(200);
+        let head =
+            format!("GET /livez HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\n{framing}\r\n\r\n");
+        client.send_raw(head.as_bytes());
+        client.wait_for_response();
+        client
+    };
+    let stalled = ["content-length: 9000", "transfer-encoding: chunked"].repeat(2);
+    let stalled = Vec::from_iter(stalled.into_iter().map(stall));
+
+    let mut flood = silent(&broker, 2 * RESERVE);
+    eventually("the stalled connections are closed", || {
+        flood.extend(silent(&broker, 1));
+        stalled.iter().all(|client| is_closed(client.stream()))
+    });
+}
+
+#[test]
 fn clients_connect_while_anonymous_ones_keep_reconnecting() {
     let certificate = Certificate::new();
     let builder = with_auth(BrokerBuilder::any()).set("QUEEN_SHARDS", 3).with_tls(&certificate);

@@ -64,7 +64,8 @@ impl Sink for Turn<'_> {
         let socket = &self.driver.socket;
         self.bytes >= TURN_BYTES
             || (self.bytes >= SHORT_TURN_BYTES
-                && !(socket.has_spare_room() && socket.fits_user_share(2 * TURN_BYTES)))
+                && !(socket.allows_deferrable(TURN_BYTES)
+                    && socket.fits_user_share(2 * TURN_BYTES)))
     }
 
     #[inline]
@@ -74,7 +75,7 @@ impl Sink for Turn<'_> {
             return false;
         }
         if payload.len() > UNBUDGETED_BYTES
-            && !(self.driver.socket.has_spare_room_for(payload.len())
+            && !(self.driver.socket.allows_deferrable(payload.len())
                 && self.driver.socket.fits_user_share_or_overdraft(payload.len())
                 && self.driver.session.borrow_mut().count_output().is_ok())
         {

@@ -116,8 +116,7 @@ impl Sessions {
             let text = "a handshake cannot be pipelined; wait for the earlier responses";
             return Err(RequestError::bad_request(text).into());
         }
-        let policy = handler.router.admission_policy(head);
-        let socket = match connections.upgrade_to_websocket(request_id, policy, response) {
+        let socket = match connections.upgrade_to_websocket(request_id, head, response) {
             Ok(socket) => socket,
             Err(err) => {
                 tracing::warn!("failed to open a session: {err}");

@@ -23,8 +23,7 @@ export const parseJson = (text) => JSON.parse(text, keepIntegers);
 
 /** A browser removes the segments `.` and `..`, even if escaped, and would call another route. */
 function rejectDotSegments(method, path, body) {
-  const segments = path.split("?")[0].split("/");
-  const name = segments.find((segment) => segment === "." || segment === "..");
+  const name = path.split("?")[0].match(/\/(\.\.?)(\/|$)/)?.[1];
   if (!name) return;
   const request = [method, `/api/v1/${path}`, JSON.stringify(body)].join(" ").trim();
   throw new Error(`A browser cannot put the name "${name}" in a path. Send this with curl --path-as-is: ${request}`);

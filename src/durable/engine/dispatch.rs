@@ -80,7 +80,7 @@ pub(super) fn plan(
         Command::DeferredTimers => {
             return planner.fire_deferred_timers().map(|()| Planned::Done(None));
         }
-        Command::Cancel { .. } => unreachable!("a cancellation takes effect on arrival"),
+        Command::Cancel { .. } | Command::EndWait { .. } => unreachable!("applied on arrival"),
     };
     Ok(Planned::Done(Some(reply)))
 }

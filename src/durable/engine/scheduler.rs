@@ -220,6 +220,14 @@ impl Scheduler {
                 }
                 return;
             }
+            Command::EndWait { request_id } => {
+                if let Some(&ticket) = self.long_polls.get(request_id) {
+                    let entry = self.entries.get_mut(&ticket).expect("long polls are entries");
+                    entry.wait_us.end = entry.wait_us.end.min(now_us);
+                    self.wake([ticket]);
+                }
+                return;
+            }
             Command::Pop(pop)
                 if pop.wait_ms.is_some() && !self.long_poll_budget.fits(request.tenant, 1) =>
             {

@@ -63,6 +63,7 @@ pub(crate) fn check(planner: &mut Planner<'_>, command: &Command, scope: &Scope)
         | Command::Locks(_)
         | Command::Release { .. }
         | Command::Cancel { .. }
+        | Command::EndWait { .. }
         | Command::ReplaySpool(_)
         | Command::Retention(_)
         | Command::Due(_)

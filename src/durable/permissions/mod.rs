@@ -64,6 +64,7 @@ fn check_names(command: &mut Command, scope: &Scope) -> Result<(), ScopeDenied> 
         // Only brokers issue these, and without a scope.
         Command::Release { .. }
         | Command::Cancel { .. }
+        | Command::EndWait { .. }
         | Command::ReplaySpool(_)
         | Command::Retention(_)
         | Command::Due(_)

@@ -50,6 +50,10 @@ pub enum Command {
     Cancel {
         request_id: RequestId,
     },
+    /// Makes a long poll time out now. Only the pop gets a reply.
+    EndWait {
+        request_id: RequestId,
+    },
     /// Moves dead letters back into a queue.
     Replay(Box<Replay>),
     /// An administrative write, such as a seek or a queue deletion, which runs on a worker.

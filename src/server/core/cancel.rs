@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::ShardCore;
 use super::frame::Frame;
 use super::in_flight::{PendingDurable, PendingRequest};
+use queen_durable::types::Command;
 use queen_ephemeral::routing;
 use queen_ephemeral::types::Popped;
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestId};
@@ -39,7 +40,8 @@ impl ShardCore {
         }
     }
 
-    /// Ends a long poll or a slow read early because its client has sent FIN. Other requests continue.
+    /// Ends a long poll or a slow read early because its client has sent FIN, or the broker that
+    /// forwarded it is stopping. Other requests continue.
     pub fn on_half_close(&mut self, now: MonoTime, request_id: RequestId) {
         let core = match self.in_flight.get_mut(&request_id) {
             Some(
@@ -48,6 +50,13 @@ impl ShardCore {
                     cancellation: Some(cancellation), ..
                 }),
             ) => return cancellation.on_half_close(),
+            Some(&mut PendingRequest::Durable(PendingDurable {
+                is_long_poll: true,
+                log_group,
+                ..
+            })) => {
+                return self.notify_engine(now, log_group, Command::EndWait { request_id });
+            }
             Some(PendingRequest::Depth(_, core)) => *core,
             Some(PendingRequest::LongPoll(wait)) => {
                 wait.half_closed = true;

@@ -139,7 +139,7 @@ impl ShardCore {
     }
 
     /// Sends a command that has no reply, retrying while the inbox is full.
-    fn notify_engine(&mut self, now: MonoTime, log_group: LogGroup, command: Command) {
+    pub(super) fn notify_engine(&mut self, now: MonoTime, log_group: LogGroup, command: Command) {
         // Dropping a notification is safe: leases expire and long polls time out.
         if self.engine.is_none() || self.notifications.requests.len() == PENDING_NOTIFICATIONS_MAX {
             return;

@@ -62,6 +62,24 @@ fn push_wakes_long_poll_in_same_commit() {
 }
 
 #[test]
+fn ended_long_poll_times_out_alone() {
+    warm_and_cold(|engine| {
+        let [ended, other] = [(); 2].map(|()| engine.park(pop("q")));
+        for _ in 0..2 {
+            engine.start(Command::EndWait { request_id: request_id(ended) });
+        }
+        assert_eq!(engine.received(ended), NOTHING);
+        assert!(!engine.is_done(other));
+
+        // A pop that has not been planned yet still takes the messages that are ready.
+        engine.push("ready/p/1");
+        let unplanned = engine.submit(Command::Pop(Pop { wait_ms: Some(60_000), ..pop("ready") }));
+        engine.start(Command::EndWait { request_id: request_id(unplanned) });
+        assert_eq!(engine.received(unplanned), ["1"]);
+    });
+}
+
+#[test]
 fn long_polls_are_served_oldest_first() {
     for target in ["ns.q", "ns.q/p", "ns.*"] {
         warm_and_cold(|engine| {

@@ -24,7 +24,7 @@ pub trait Host {
     fn cancel(&self, request_id: RequestId);
 
     /// Stops a request passed to [`Self::execute`] from waiting for messages, because its client
-    /// has closed its sending side.
+    /// has closed its sending side, or the broker that forwarded it is stopping.
     fn on_half_close(&self, request_id: RequestId);
 
     /// Whether a request passed to [`Self::execute`] is an unfinished pop that may wait for messages.
@@ -89,6 +89,8 @@ pub enum LeaderError {
     Overloaded,
     /// Not executed, for the given reason.
     Unavailable(String),
+    /// A request that may wait was given up, because this broker is about to exit.
+    Stopping,
     /// Sent, but the link closed for the given reason before the response arrived.
     OutcomeUnknown(String),
 }

@@ -43,6 +43,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// the spool of a busy follower would never become empty.
 const SPOOL_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_500);
 
+/// How long shutdown waits for the response to a long poll that the leader was asked to end.
+const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How often waiting requests are reconsidered.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -62,7 +65,15 @@ pub enum RequestKind {
     /// Can be spooled, and must not overtake the spool in the partitions with these hashes.
     Push(Vec<u64>),
     LongPoll,
+    /// A query that may wait for messages. Unlike a long poll, it keeps its place in the order.
+    WaitingQuery,
     Other,
+}
+
+impl RequestKind {
+    fn may_wait(&self) -> bool {
+        matches!(self, RequestKind::LongPoll | RequestKind::WaitingQuery)
+    }
 }
 
 /// Holds one core's requests for a log group's leader until they complete.
@@ -74,6 +85,8 @@ pub struct LeaderClient {
     requests: RefCell<Requests>,
     connection: RefCell<Connection>,
     wake: Notify,
+    /// Set by [`Self::stop`].
+    is_stopped: Cell<bool>,
 }
 
 /// The connection to the leader. It is kept open while idle, so that `/health` can report on it.
@@ -112,6 +125,7 @@ struct Pending {
     /// A later request of the same connection may have been executed.
     overtaken: bool,
     has_met_stall: Cell<bool>,
+    is_half_closed: bool,
 }
 
 /// What to do with a queued request.
@@ -120,6 +134,7 @@ enum Action {
     /// Pass to this broker's engine, which spools a push unless it leads.
     ExecuteLocally,
     Fail,
+    Abort,
     Wait,
 }
 
@@ -132,6 +147,7 @@ impl LeaderClient {
             requests: RefCell::default(),
             connection: RefCell::default(),
             wake: Notify::new(),
+            is_stopped: Cell::new(false),
         })
     }
 
@@ -185,12 +201,35 @@ impl LeaderClient {
         true
     }
 
-    /// The pending long polls, which the server ends at shutdown.
-    pub fn long_polls(&self) -> Vec<RequestId> {
-        let requests = self.requests.borrow();
-        let polls =
-            requests.pending.iter().filter(|(_, pending)| pending.kind == RequestKind::LongPoll);
-        polls.map(|(&request_id, _)| request_id).collect()
+    /// Ends the wait of a request, which still gets the leader's response. This ignores other
+    /// requests, because the frame would abort them.
+    pub fn half_close(&self, request_id: RequestId) {
+        let mut requests = self.requests.borrow_mut();
+        if let Some(pending) = requests.pending.get_mut(&request_id).filter(|it| it.kind.may_wait())
+        {
+            pending.is_half_closed = true;
+            if let Some(link) = &pending.sent_on {
+                link.half_close(pending.sequence);
+            }
+        }
+    }
+
+    /// Ends the requests that may wait, for shutdown, and sends no further ones. Cancelling them is
+    /// the last resort, because the leader may be committing an `autoAck` pop.
+    pub async fn stop(self: Rc<Self>) {
+        self.is_stopped.set(true);
+        let requests = self.requests.borrow().that_may_wait();
+        requests.iter().for_each(|&request_id| self.half_close(request_id));
+        runtime::sleep(LAST_RESPONSE_TIMEOUT).await;
+        requests.into_iter().for_each(|request_id| self.abort(request_id));
+    }
+
+    fn abort(&self, request_id: RequestId) {
+        let payload = self.requests.borrow().pending.get(&request_id).map(|it| it.payload.clone());
+        if let Some(payload) = payload {
+            self.cancel(request_id);
+            self.host.fail(request_id, &payload, LeaderError::Stopping);
+        }
     }
 
     /// Asks the leader to release an undelivered lease. Returns `false` if there is no link.
@@ -303,7 +342,7 @@ impl LeaderClient {
             let Some(pending) = requests.pending.get(&request_id) else {
                 continue;
             };
-            let tenant = pending.tenant;
+            let Pending { tenant, is_half_closed, .. } = *pending;
             let request = PeerRequest {
                 payload: pending.payload.clone(),
                 connection: request_id.connection,
@@ -317,17 +356,27 @@ impl LeaderClient {
                 Action::Send(link) if requests.keeps_order(request_id, Some(&link)) => {
                     let sequence = requests.mark_sent(request_id, &link);
                     link.send(sequence, request_id, tenant, request);
+                    if is_half_closed {
+                        link.half_close(sequence);
+                    }
                 }
                 Action::ExecuteLocally if requests.keeps_order(request_id, None) => {
                     let decoded = requests.remove(request_id).and_then(|pending| pending.decoded);
                     drop(requests);
                     self.host.execute(request_id, &request, decoded);
+                    if is_half_closed {
+                        self.host.on_half_close(request_id);
+                    }
                 }
                 Action::Fail => {
                     requests.remove(request_id);
                     drop(requests);
                     let reason = self.degraded_reason().unwrap_or_else(|| NO_LEADER.to_owned());
                     self.host.fail(request_id, &request.payload, LeaderError::Unavailable(reason));
+                }
+                Action::Abort => {
+                    drop(requests);
+                    self.abort(request_id);
                 }
                 Action::Send(_) | Action::ExecuteLocally | Action::Wait => {
                     waiting_connections.insert(request_id.connection);
@@ -337,6 +386,9 @@ impl LeaderClient {
     }
 
     fn choose_action(&self, pending: &Pending, state: &State, now: MonoTime) -> Action {
+        if self.is_stopped.get() && pending.kind.may_wait() {
+            return Action::Abort;
+        }
         if pending.overtaken && pending.kind != RequestKind::LongPoll {
             return Action::Fail;
         }
@@ -396,8 +448,14 @@ impl Requests {
             sent_on: None,
             overtaken: false,
             has_met_stall: Cell::new(false),
+            is_half_closed: false,
         };
         self.pending.insert(request_id, pending);
+    }
+
+    fn that_may_wait(&self) -> Vec<RequestId> {
+        let requests = self.pending.iter().filter(|(_, pending)| pending.kind.may_wait());
+        requests.map(|(&request_id, _)| request_id).collect()
     }
 
     /// Takes a request off the queue and returns its sequence number.

@@ -357,6 +357,11 @@ impl<S: HttpService> Connections<S> {
         self.core.stopped_at.get().is_some()
     }
 
+    /// False after [`Self::stop`].
+    pub fn is_listening(&self) -> bool {
+        self.core.is_listening.get()
+    }
+
     /// Number of open connections.
     pub fn count(&self) -> usize {
         self.core.handles.borrow().len()

@@ -5,7 +5,8 @@
 //!
 //! A call outlives its request: the reply may come from any broker, including one that joins
 //! meanwhile. The listener and the peer links therefore stay open until the calls of all cores have
-//! ended. By then the heartbeat thread has given the queues to the other brokers.
+//! ended. By then the heartbeat thread has given the queues to the other brokers. Requests are
+//! forwarded as usual for as long as the listener is open, and long polls wait as usual.
 //!
 //! Only calls get the whole drain timeout. Clients without one get [`limits::DRAIN_IDLE_MS`].
 
@@ -14,6 +15,7 @@ use std::sync::{Arc, Mutex, Once, OnceLock};
 use std::thread;
 use std::time::Duration;
 
+use crate::core::ShardCore;
 use crate::request::calls::StopDeadlines;
 use crate::request::handler::RequestHandler;
 use queen_messaging::StopGate;
@@ -85,7 +87,7 @@ impl Drain {
         calls.stop(StopDeadlines { any_call, drain: calls_end });
         sessions.stop(calls_end);
         inbound.stop();
-        handler.end_long_polls();
+        handler.with_core(ShardCore::stop);
         let has_calls =
             || event_loop.core().messaging_ref().has_running_calls() || sessions.have_calls();
         let has_accepted_calls = || calls.has_calls_from_before_stop() || has_calls();
@@ -94,6 +96,7 @@ impl Drain {
 
         // The HTTP calls that have arrived meanwhile still receive replies over the existing links.
         connections.stop();
+        handler.end_forwarded_long_polls();
         let has_any_calls = || !calls.is_empty() || has_calls();
         self.wait_for_clients(calls_end, has_any_calls, || connections.is_empty()).await;
         calls.abort(handler);

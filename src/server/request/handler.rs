@@ -188,13 +188,6 @@ impl RequestHandler {
         }
     }
 
-    /// Ends the long polls, for shutdown. Those that wait in a local engine are ended by that engine.
-    pub(crate) fn end_long_polls(&self) {
-        self.end_leader_long_polls();
-        self.with_core(ShardCore::stop);
-        self.end_relayed_long_polls();
-    }
-
     /// Routes and starts a request. Sets `tag` to the metrics tag for an immediate response.
     #[inline(always)]
     fn dispatch(
@@ -428,6 +421,7 @@ impl HttpService for RequestHandler {
     }
 
     fn on_half_close(&self, request_id: RequestId) {
+        self.leader_clients.iter().for_each(|leader_client| leader_client.half_close(request_id));
         self.half_close_relay(request_id);
         self.with_core(|core, now| core.on_half_close(now, request_id));
     }

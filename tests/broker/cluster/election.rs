@@ -86,11 +86,7 @@ fn sigterm_loses_no_message_of_a_long_poll_that_is_being_committed() {
     lock_holder.batch_execute("BEGIN; LOCK queen.durable_cursor IN SHARE MODE").unwrap();
     let mut client = pair.leader.plain_client();
     client.send("GET", &format!("{LONG_POLL}&autoAck=true"), None);
-    eventually_within(WAIT_TIMEOUT, "the pop is being committed", || {
-        let blocked = "SELECT FROM pg_locks \
-            WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
-        !lock_holder.query(blocked, &[]).unwrap().is_empty()
-    });
+    wait_until_blocked_by(&mut lock_holder);
 
     pair.leader.send_sigterm();
     eventually_within(WAIT_TIMEOUT, "the leader stops", || {

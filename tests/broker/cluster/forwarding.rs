@@ -104,7 +104,7 @@ fn long_poll_ends_with_its_client_or_follower() {
 
     let mut waiting = pair.start_long_poll();
     pair.follower.terminate();
-    assert_eq!(waiting.read().status, 204);
+    assert!(matches!(waiting.read().status, 204 | 429));
     wait_for_long_polls(&pair.leader, 0);
 
     let pair = Pair { follower: pair.follower.restart(), ..pair };

@@ -3,6 +3,7 @@
 mod buffers;
 mod departed;
 mod disconnects;
+mod draining;
 mod election;
 mod ephemeral;
 mod exclusion;
@@ -121,6 +122,15 @@ fn wait_for_health(broker: &Broker, key: &str, value: &str) {
 fn wait_for_long_polls(broker: &Broker, count: u32) {
     eventually_within(WAIT_TIMEOUT, &format!("{count} long polls are parked"), || {
         broker.sample(r#"queen_parked_long_polls{queue="*"}"#) == f64::from(count)
+    });
+}
+
+#[track_caller]
+fn wait_until_blocked_by(lock_holder: &mut postgres::Client) {
+    eventually_within(WAIT_TIMEOUT, "a statement waits for the lock", || {
+        let blocked = "SELECT FROM pg_locks \
+            WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+        !lock_holder.query(blocked, &[]).unwrap().is_empty()
     });
 }
 

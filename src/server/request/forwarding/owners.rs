@@ -299,7 +299,7 @@ impl RequestHandler {
                 };
                 self.owner_client.submit(part, now);
                 self.counters.forwarded.add(1);
-                if pop.is_some() && self.connections.is_stopping() {
+                if pop.is_some() && !self.connections.is_listening() {
                     self.end_relayed_long_polls();
                 }
             }
@@ -417,7 +417,7 @@ impl RequestHandler {
     }
 
     /// Ends the remote pops that are waiting, for shutdown.
-    pub(crate) fn end_relayed_long_polls(&self) {
+    pub(super) fn end_relayed_long_polls(&self) {
         let long_poll_id = |(&id, relay): (&u64, &Relay)| {
             matches!(relay.parts, Parts::Single(Some(_))).then_some(id)
         };

@@ -65,7 +65,6 @@ pub struct EngineHealth {
 pub struct HeartbeatThread {
     thread: Option<JoinHandle<()>>,
     cluster: Arc<Cluster>,
-    resigning: Arc<AtomicBool>,
     exiting: Arc<AtomicBool>,
 }
 
@@ -101,12 +100,10 @@ impl HeartbeatThread {
             failing_since: None,
             asked_peer_at: Instant::now(),
             peers_asked: 0,
-            resigning: Arc::default(),
             exiting,
         };
         Ok(HeartbeatThread {
             cluster: Arc::clone(&heartbeat.config.cluster),
-            resigning: Arc::clone(&heartbeat.resigning),
             exiting: Arc::clone(&heartbeat.exiting),
             thread: Some(thread::Builder::new().name("heartbeat".into()).spawn(move || {
                 set_up();
@@ -123,7 +120,7 @@ impl HeartbeatThread {
 
     /// Invites the other brokers to take over. A lone broker keeps leading while it drains.
     pub fn resign(&self) {
-        self.resigning.store(true, Ordering::Relaxed);
+        self.cluster.resigned_at.get_or_init(Instant::now);
         if let Some(local) = self.cluster.assessment.load().placement.local {
             self.cluster.exclusion().on_stopping(local);
         }
@@ -159,7 +156,6 @@ struct Heartbeat {
     asked_peer_at: Instant,
     /// Number of view requests so far, which selects the next peer to ask.
     peers_asked: usize,
-    resigning: Arc<AtomicBool>,
     exiting: Arc<AtomicBool>,
 }
 
@@ -339,7 +335,7 @@ impl Heartbeat {
     fn report(&self) -> Report {
         let EngineHealth { silence, error, .. } = (self.config.engine_health)();
         let stalled = silence > FAILURE_TIMEOUT;
-        let is_stopping = self.resigning.load(Ordering::Relaxed);
+        let is_stopping = self.config.cluster.resigned_at.get().is_some();
         Report { can_lead: !stalled && !is_stopping && !self.is_yielding, is_stopping, error }
     }
 

@@ -5,6 +5,10 @@
 //! for a short time; after that a push is spooled (buffered on local disk) and anything else fails.
 //! One that may have been executed is never sent again.
 //!
+//! A stopping leader also holds its clients' requests here, for its successor. Its engine would
+//! spool the pushes that it has when the term ends, and a push through another broker would
+//! overtake them.
+//!
 //! Pipelined requests of a client connection execute in order, by three rules:
 //!
 //! 1. They leave the queue in order, and a link preserves that order.
@@ -167,8 +171,19 @@ impl LeaderClient {
     /// Whether durable requests must go through [`Self::submit`]. This remains true on a new leader
     /// until the requests it accepted as a follower are complete.
     pub fn is_active(&self) -> bool {
-        self.cluster.role(self.log_group) == Role::Follower
+        let state = self.cluster.state();
+        state.role(self.log_group) == Role::Follower
             || !self.requests.borrow().pending.is_empty()
+            || self.awaits_successor(&state)
+    }
+
+    /// Whether this broker is a stopping leader that another is about to replace. If that does not
+    /// happen in time, it continues to lead, like a lone broker.
+    fn awaits_successor(&self, state: &State) -> bool {
+        self.cluster.resigned_at.get().is_some_and(|at| at.elapsed() < REROUTE_TIMEOUT)
+            && state.role(self.log_group) == Role::Leader
+            && state.heartbeat_error.is_none()
+            && state.view.as_ref().is_some_and(|view| view.placement.peers().next().is_some())
     }
 
     /// Accepts a request, to be completed through the [`Host`].
@@ -393,7 +408,11 @@ impl LeaderClient {
             return Action::Fail;
         }
         if state.role(self.log_group) == Role::Leader {
-            return Action::ExecuteLocally;
+            return if self.awaits_successor(state) {
+                Action::Wait
+            } else {
+                Action::ExecuteLocally
+            };
         }
         let is_push = matches!(pending.kind, RequestKind::Push(_));
         let waited = now.since(pending.first_rejected_at.unwrap_or(pending.received_at));

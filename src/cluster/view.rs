@@ -6,7 +6,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::thread::Thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, Guard};
 use schemars::JsonSchema;
@@ -134,6 +134,8 @@ pub struct Cluster {
     pub(super) heartbeat_thread: OnceLock<Thread>,
     pub(super) heartbeat_pulse: Pulse,
     pub(super) heartbeat_attempts: AtomicU64,
+    /// When this broker invited the others to take over, because it is stopping.
+    pub(super) resigned_at: OnceLock<Instant>,
     exclusion: Mutex<Exclusion>,
     /// The result of `exclusion` that is in force.
     pub(super) assessment: ArcSwap<Assessment>,
@@ -149,6 +151,7 @@ impl Cluster {
             heartbeat_thread: OnceLock::new(),
             heartbeat_pulse: Pulse::default(),
             heartbeat_attempts: AtomicU64::new(0),
+            resigned_at: OnceLock::new(),
             exclusion: Mutex::default(),
             assessment: ArcSwap::default(),
         }

@@ -224,3 +224,58 @@ fn forwarded_fetch_stops_waiting_when_its_client_sends_fin() {
         pair.leader.budget_fill(FETCH_FILL) == 0.0
     });
 }
+
+/// A push that is spooled instead would be overtaken by its producer's next one.
+#[test]
+fn stopping_leader_passes_new_requests_to_its_successor_in_order() {
+    within_three_attempts(|| {
+        let pair = start();
+        assert_eq!(push(&pair.leader, 0), "queued");
+        let call = LongCall::start(&pair.leader, &name_with_owners(2, 1, 2));
+        // Any push that the old leader tries to commit is still waiting when its term ends.
+        let mut lock_holder = pair.database.client();
+        lock_holder.batch_execute("BEGIN; LOCK queen.durable_segment IN SHARE MODE").unwrap();
+        let mut pipeline = None;
+        pair.follower.while_stopped(|| {
+            begin_drain(&pair.leader);
+            let client = pipeline.insert(pair.leader.plain_client());
+            let push = |number| {
+                client.request_bytes("POST", PUSH, Some(push_body(number).to_string().as_bytes()))
+            };
+            let listing = client.request_bytes("GET", "/api/v1/resources/queues", None);
+            client.send_raw(&[push(1), push(2), listing, push(3)].concat());
+        });
+        wait_for_health(&pair.follower, "role", "leader");
+        wait_for_health(&pair.follower, "status", "healthy");
+        eventually_within(WAIT_TIMEOUT, "the old leader follows", || {
+            send(&pair.leader, "/health").read().json()["role"] == "follower"
+        });
+        lock_holder.batch_execute("COMMIT").unwrap();
+
+        let mut pipeline = pipeline.unwrap();
+        let [first, second, listing, third] = [(); 4].map(|()| pipeline.read());
+        if [first, second, third].iter().any(|it| it.json()[0]["status"] != "queued") {
+            return false;
+        }
+        listing.expect(200);
+        assert_eq!(push(&pair.follower, 4), "queued");
+        assert_eq!(consume(&pair.follower), [0, 1, 2, 3, 4]);
+        call.finish();
+        assert!(pair.leader.wait_for_exit().success());
+        true
+    });
+}
+
+#[test]
+fn stopping_leader_without_a_successor_commits_its_pushes() {
+    let pair = start();
+    let call = LongCall::start(&pair.leader, &name_with_owners(1, 2, 2));
+    pair.follower.while_stopped(|| {
+        begin_drain(&pair.leader);
+        assert_eq!(push(&pair.leader, 1), "queued");
+    });
+    call.finish();
+    assert!(pair.leader.wait_for_exit().success());
+    wait_for_health(&pair.follower, "role", "leader");
+    assert_eq!(consume(&pair.follower), [1]);
+}

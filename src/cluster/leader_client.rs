@@ -335,7 +335,7 @@ impl LeaderClient {
                 self.host.fail(request_id, &pending.payload, LeaderError::OutcomeUnknown(reason));
             }
             ForwardOutcome::Rejected => {
-                self.requests.borrow_mut().requeue(request_id);
+                self.requests.borrow_mut().requeue(request_id, runtime::now());
                 self.wake.notify();
             }
         })
@@ -486,12 +486,11 @@ impl Requests {
     }
 
     /// Returns a rejected request to its original place in the queue.
-    fn requeue(&mut self, request_id: RequestId) {
+    fn requeue(&mut self, request_id: RequestId, now: MonoTime) {
         let pending = self.pending.get_mut(&request_id).expect("sent requests are pending");
         pending.sent_on = None;
-        let now = runtime::now();
         // A long poll can outlive several leaders or stalls, and gets the full time after each.
-        if pending.kind == RequestKind::LongPoll && now.since(pending.resend_at) > REROUTE_TIMEOUT {
+        if pending.kind.may_wait() && now.since(pending.resend_at) > REROUTE_TIMEOUT {
             pending.first_rejected_at = None;
         }
         pending.first_rejected_at.get_or_insert(now);
@@ -564,6 +563,20 @@ mod tests {
 
         fn spool_state(&self, _: LogGroup, _: &[u64]) -> SpoolState {
             SpoolState::Empty
+        }
+    }
+
+    #[test]
+    fn request_that_may_wait_gets_the_full_time_after_each_change_of_leader() {
+        let long_ago = MonoTime::ZERO;
+        for kind in [RequestKind::LongPoll, RequestKind::WaitingQuery, RequestKind::Other] {
+            let (mut requests, request_id) = (Requests::default(), RequestId::part(0, 0));
+            requests.insert(request_id, None, kind.clone(), Bytes::new(), None);
+            requests.pending.get_mut(&request_id).unwrap().first_rejected_at = Some(long_ago);
+            let now = long_ago.after_ms(60_000);
+            requests.requeue(request_id, now);
+            let expected = if kind == RequestKind::Other { long_ago } else { now };
+            assert_eq!(requests.pending[&request_id].first_rejected_at, Some(expected));
         }
     }
 

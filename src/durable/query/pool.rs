@@ -341,7 +341,12 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
         let max_wait = result.as_ref().ok().and_then(|outcome| outcome.max_wait);
         let deadline = request.received + max_wait.unwrap_or_default();
         let may_wait = request.cancellation.may_wait() && !self.pool.config.shutdown.is_cancelled();
-        if now >= deadline || !may_wait {
+        let is_fenced =
+            matches!(result, Err(RequestError::NotLeader)) && !request.id.is_forwarded();
+        if is_fenced && request.query.is_long_poll() && self.pool.config.shutdown.is_cancelled() {
+            // The successor can take over before the last run. A forwarded request continues there.
+            self.sink.send(request.id, Err(RequestError::STOPPING));
+        } else if now >= deadline || !may_wait {
             self.sink.send(request.id, result.map(|outcome| outcome.response));
         } else if request.is_long_poll || lock(long_polls).fits(tenant, 1, FETCHES_WAITING_MAX) {
             lock(long_polls).add(tenant, 1);

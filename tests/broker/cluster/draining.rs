@@ -4,11 +4,11 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use super::*;
-use crate::support::Session;
 use crate::support::link::Link;
 use crate::support::queue::{Message, name_with_owners, numbers};
 use crate::support::session::calls::Frame;
 use crate::support::setup::in_parallel;
+use crate::support::{Session, wait_until_formed};
 use queen_types::limits::FETCHES_WAITING_MAX;
 
 const FETCH_FILL: &str = "waiting_fetches";
@@ -278,4 +278,29 @@ fn stopping_leader_without_a_successor_commits_its_pushes() {
     assert!(pair.leader.wait_for_exit().success());
     wait_for_health(&pair.follower, "role", "leader");
     assert_eq!(consume(&pair.follower), [1]);
+}
+
+#[test]
+fn fetch_that_waits_at_a_stopping_leader_gets_no_503() {
+    let pair = start();
+    let third = start_as(&pair.plan, "follower");
+    let mut brokers = vec![&pair.leader, &pair.follower, &third];
+    wait_until_formed(&brokers);
+    push(&pair.leader, 1);
+    while brokers.len() > 1 {
+        let leads = |broker: &&Broker| health(broker)["role"] == "leader";
+        eventually_within(WAIT_TIMEOUT, "there is a leader", || brokers.iter().any(leads));
+        let leader = brokers.remove(brokers.iter().position(leads).unwrap());
+        // A fetch runs every 100 ms, so with several, one is likely to run after the takeover.
+        let clients = Vec::from_iter((1..=8).map(|count| {
+            let client = send_fetch(leader);
+            wait_for_fetches(leader, count);
+            client
+        }));
+        leader.terminate();
+        for mut client in clients {
+            let response = client.read();
+            assert!(matches!(response.status, 200 | 429), "{}", response.text());
+        }
+    }
 }

@@ -10,7 +10,7 @@
 #   --broker   broker executable (default: build it in release mode)
 #   COMMAND    run this, then stop and exit with its status. It receives QUEEN_URL, and the brokers'
 #              process ids in QUEEN_CLUSTER_PIDS. With --patroni, QUEEN_PRIMARY_PIDS has those of the
-#              primary's Patroni and postmaster.
+#              primary's Patroni and postmaster. QUEEN_CLUSTER_DIR has the logs and HAProxy's socket.
 #
 # The brokers inherit the environment (QUEEN_SHARDS, QUEEN_LOG_GROUPS, ...).
 set -euo pipefail
@@ -109,7 +109,7 @@ with_ports() {
 
 run_haproxy() {
   # Only root can change the user.
-  with_ports haproxy.cfg | grep -Ev '^ *(user|group) ' >"$dir/haproxy.cfg"
+  with_ports haproxy.cfg | sed -E "/^ *(user|group) /d; s|/run/|$dir/|" >"$dir/haproxy.cfg"
   exec haproxy -db -f "$dir/haproxy.cfg"
 }
 
@@ -168,7 +168,7 @@ wait_until_ready "$proxy" "$proxy_pid" "$port"
 
 if [ ${#command[@]} -gt 0 ]; then
   QUEEN_URL=http://127.0.0.1:$port QUEEN_CLUSTER_PIDS=${broker_pids[*]} QUEEN_PRIMARY_PIDS=$primary_pids \
-    "${command[@]}"
+    QUEEN_CLUSTER_DIR=$dir "${command[@]}"
 else
   say "the logs are in $dir; press Ctrl-C to stop the cluster"
   wait "$proxy_pid"

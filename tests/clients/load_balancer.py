@@ -18,6 +18,8 @@ URL = os.environ["QUEEN_URL"]
 PORT = urlsplit(URL).port
 BROKER_PORTS = [PORT + 1, PORT + 2, PORT + 3]
 BROKER_PIDS = [int(pid) for pid in os.environ["QUEEN_CLUSTER_PIDS"].split()]
+CLUSTER_DIR = os.environ["QUEEN_CLUSTER_DIR"]
+IS_HAPROXY = os.path.exists(f"{CLUSTER_DIR}/haproxy.cfg")
 API = "/api/v1/ephemeral"
 TIMEOUT_S = 30
 
@@ -237,6 +239,29 @@ def no_spelling_of_the_path_gives_metrics_to_an_untrusted_address():
             assert connection.getresponse().status in (403, 404), path
 
 
+def drained_broker_gets_no_requests_and_keeps_its_own():
+    """Runs the commands of docs/operations/clustering.md#rolling-deploys."""
+
+    def set_state(state):
+        with socket.socket(socket.AF_UNIX) as control:
+            control.connect(f"{CLUSTER_DIR}/haproxy.sock")
+            control.sendall(f"set server brokers/broker-1 state {state}\n".encode())
+            assert control.makefile().read().strip() == ""
+
+    def brokers_in_use():
+        members = (json.loads(request("/api/v1/cluster")[1])["members"] for _ in range(12))
+        return {int(member["address"].split(":")[1]) for view in members for member in view if member["self"]}
+
+    waiting = [send(f"{API}/pop?queue=drained&group=g{n}&autoAck=true&wait=true&timeout=30000") for n in range(6)]
+    eventually(lambda: sum(metric("queen_core_parked_long_polls")) == len(waiting))
+    set_state("drain")
+    assert brokers_in_use() == set(BROKER_PORTS[1:])
+    assert push("drained", 1) == 201
+    assert all(json.load(connection.getresponse())["messages"] for connection in waiting)
+    set_state("ready")
+    eventually(lambda: brokers_in_use() == set(BROKER_PORTS))
+
+
 def service_continues_after_a_kill():
     os.kill(BROKER_PIDS[0], signal.SIGKILL)
     eventually(lambda: all(push(f"probe-{number}", 1) == 201 for number in range(60)))
@@ -258,6 +283,7 @@ for test in [
     only_the_dashboard_origin_is_allowed,
     peer_route_is_blocked_by_the_proxy,
     no_spelling_of_the_path_gives_metrics_to_an_untrusted_address,
+    *([drained_broker_gets_no_requests_and_keeps_its_own] if IS_HAPROXY else []),
     service_continues_after_a_kill,
 ]:
     test()

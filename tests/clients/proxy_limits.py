@@ -53,8 +53,8 @@ def configuration(edits, broker_port):
     text = re.sub(r":663[345]", f":{broker_port or stub.server_port}", text)
     text = text.replace("/etc/ssl/private", directory)
     if PROXY == "haproxy":
-        # Only root can change the user, and a slow stub would fail its health checks.
-        return re.sub(r"(?m)^ *(user|group|default-server) .*", "", text)
+        # Only root can change the user or create the socket, and a slow stub would fail its health checks.
+        return re.sub(r"(?m)^ *(user|group|stats|default-server) .*", "", text)
     paths = "".join(f"{name}_temp_path nginx;" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     return f"daemon off; pid nginx.pid; error_log stderr; events {{}} http {{ {paths}\n{text} }}"
 

@@ -44,8 +44,10 @@ impl Proxy {
         for (port, actual) in (6632..).zip([&address].into_iter().chain(brokers)) {
             config = config.replace(&format!("127.0.0.1:{port}"), &actual.to_string());
         }
-        // Only root can change the user.
-        let config = config.replace("user haproxy", "").replace("group haproxy", "");
+        // Only root can change the user, or create the socket.
+        for line in ["user haproxy", "group haproxy", "stats socket"] {
+            config = config.replace(line, "#");
+        }
         let mut command = process::Command::new(program);
         let child = command.args(["-db", "-f", "/dev/stdin"]).stdin(Stdio::piped()).spawn();
         let mut proxy = Proxy { child: child.expect("HAProxy is installed"), address };

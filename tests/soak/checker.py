@@ -6,6 +6,7 @@ from 0. A publisher or producer starts a new series after any outcome that leave
 """
 
 import collections
+import contextlib
 import functools
 import time
 from dataclasses import dataclass, field
@@ -17,7 +18,7 @@ QUEUE_KINDS = ["inbox", "rooms", "presence", "caches", "visitors", "unread"]
 EVENT_KINDS = ["event push", "event pop"]
 JOB_KINDS = ["pushed", "leased", "worked", "acked", "retry", "step", "attempt"]
 CACHE_KINDS = ["invalidated", "cleared", "evicted"]
-OTHER_KINDS = ["ran", "broken", "hung", "publish", "message", "gap", "gaps_rejected", "event"]
+OTHER_KINDS = ["ran", "broken", "hung", "publish", "message", "gap", "gaps_rejected", "event", "lane", "anomaly"]
 NOT_RUN = {"no_responders", "service_overloaded", "unavailable"}
 MAY_HAVE_RUN = {"worker_lost", "timeout", "outcome_unknown"}
 AFTER_MOVE = ("no reply", "not delivered", "disconnected", "503")
@@ -27,12 +28,25 @@ DURATION_MAX_MS = 12_000
 STREAM_DURATION_MAX_MS = 22_000
 # A fault explains the errors of operations that start up to this much later.
 RECOVERY_S = 8
+# A broker takes its log group within this time after it has become ready.
+JOIN_S = 4
 # The time in which a message or its gap must arrive.
 DELIVERY_S = 25
 STALL_S = 45
 # A broken worker may get this share of each window of calls. If it is not avoided, it gets most.
 BROKEN_SHARE_MAX = 0.2
 BROKEN_WINDOW_CALLS = 250
+# The periods that excuse each anomaly of deploys.py. A planned stop excuses none, unless a broker runs 0.7.3: that
+# release invents empty responses when it stops, spools its pushes, and does not end a pop for a stopping peer.
+# A broker that joins takes over a log group, whose old leader spools its pushes and rejects other requests.
+FAULTS = {"kill", "cut", "isolate", "partition"}
+EXCUSES = {
+    "lost": {*FAULTS, "stop beside 0.7.3"},
+    "reordered": {*FAULTS, "stop beside 0.7.3", "join"},
+    "error": {*FAULTS, "stop beside 0.7.3", "join"},
+    "spin": {"stop beside 0.7.3"},
+    "repeated": set(),
+}
 
 
 def split(id):
@@ -93,6 +107,7 @@ class Checker:
         self.caches = collections.defaultdict(dict)  # Queue -> client and lane -> Cache.
         # The queue, key and start of each accepted push, and when the cluster was next complete.
         self.unsettled_keys, self.settled_keys = [], collections.deque()
+        self.periods = []  # The name and start of each fault, stop and join, and the end of its effects.
         self.is_upgraded = False  # Whether all brokers run the new release.
         self.handlers = {kind: functools.partial(self.on_call, kind) for kind in CALL_KINDS}
         self.handlers |= {kind: functools.partial(self.on_queue, kind) for kind in QUEUE_KINDS + EVENT_KINDS}
@@ -133,6 +148,27 @@ class Checker:
 
     def faults_since(self, started_at):
         return [fault for fault, at in self.fault_at.items() if started_at < at + RECOVERY_S]
+
+    @contextlib.contextmanager
+    def period(self, name):
+        period = [name, time.monotonic(), float("inf")]
+        self.periods.append(period)
+        yield
+        period[-1] = time.monotonic() + (JOIN_S if name == "join" else RECOVERY_S)
+
+    def on_lane(self, client, kind, lane):
+        """A success of deploys.py. Without a lane, it is only counted."""
+        if lane is None:
+            self.totals[kind, language(client)] += 1
+        else:
+            self.succeed(client, kind, lane)
+
+    def on_anomaly(self, client, anomaly, text, start, end):
+        periods = {name for name, began, ended in self.periods if began <= end and start <= ended}
+        excuse = min(periods & EXCUSES[anomaly], default=None)
+        self.errors["deploys", anomaly, excuse or "not excused"] += 1
+        if not excuse:
+            self.violation(f"{client}: {anomaly}: {text}, during {sorted(periods)}")
 
     def on_exclusion(self, broker, line):
         self.totals["exclusions logged", broker] += 1

@@ -13,22 +13,23 @@ class HttpError(Exception):
 
 
 class Connection:
-    """A minimal HTTP client for the ephemeral routes. It repeats no request, and closes when cancelled."""
+    """A minimal HTTP client for the routes below `prefix`. It repeats no request, and closes when cancelled."""
 
-    def __init__(self, url):
+    def __init__(self, url, tenant=TENANT, prefix="ephemeral/"):
         self.address, self.streams = url.removeprefix("http://").split(":"), None
+        self.tenant, self.prefix = tenant, prefix
 
     async def send(self, path, body=None):
         method, data = ("POST", json.dumps(body)) if body else ("GET", "")
-        headers = f"host: soak\r\nx-queen-tenant: {TENANT}\r\ncontent-length: {len(data)}"
+        headers = f"host: soak\r\nx-queen-tenant: {self.tenant}\r\ncontent-length: {len(data)}"
         streams, self.streams = self.streams, None
         try:
             reader, writer = streams = streams or await asyncio.open_connection(*self.address)
-            writer.write(f"{method} /api/v1/ephemeral/{path} HTTP/1.1\r\n{headers}\r\n\r\n{data}".encode())
+            writer.write(f"{method} /api/v1/{self.prefix}{path} HTTP/1.1\r\n{headers}\r\n\r\n{data}".encode())
             head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
             length = re.search(r"content-length: *(\d+)", head)
             content = json.loads(await reader.readexactly(int(length[1]) if length else 0) or "{}")
-            self.streams = streams
+            self.streams = None if "connection: close" in head else streams
         except (OSError, EOFError):
             raise HttpError("disconnected") from None
         finally:

@@ -61,6 +61,7 @@ OTHER_LANES = {
     "http": [("pushed", 0), ("popped", 0)],
     "patterns": [(kind, 0) for kind in ["broken", "hung", "cancel", *QUEUE_KINDS]],
     "caches": [("invalidated", queue) for queue in CACHE_QUEUES],
+    "deploys": [("autoAck", TENANT), ("conflated", TENANT), *(("job", index) for index in range(3))],
     "python_queues": [*STEP_LANES, ("event", "events.0")],
     "javascript_queues": STEP_LANES,
 }
@@ -80,6 +81,7 @@ class Soak:
         self.history = open(self.dir / "history", "ab")
         self.checker = Checker(self.dir / "history", self.violation)
         self.children, self.brokers, self.clients = [], {}, {}
+        self.runs_0_7_3 = {}  # By the index of a broker.
         self.log_offsets = collections.Counter()
         self.numbers = itertools.count()
         self.samples = collections.defaultdict(list)
@@ -96,6 +98,7 @@ class Soak:
             "http": [*python, sources / "tests/soak/jobs.py"],
             "patterns": [*python, sources / "tests/soak/patterns.py"],
             "caches": [*python, sources / "tests/soak/caches.py"],
+            "deploys": [*python, ROOT / "tests/soak/deploys.py"],
         }
 
     def elapsed_s(self):
@@ -126,14 +129,17 @@ class Soak:
         own["PG_HOST"] = self.network.database_directory(index)
         env = os.environ | BROKER_ENV | own | {"QUEEN_BIND_ADDR": self.network.address(index)}
         self.brokers[index] = self.spawn(name, [*self.network.command_prefix(index), self.executable], env=env)
+        is_old = self.executable == self.options.old_broker
+        self.runs_0_7_3[index] = is_old and b" 0.7.3" in subprocess.check_output([self.executable, "--version"])
         deadline = time.monotonic() + 60
-        while True:
-            try:
-                return self.request(index, "/readyz")
-            except OSError as error:
-                if time.monotonic() > deadline:
-                    sys.exit(f"broker {index} is not ready: {error}")
-            yield 0.2
+        with self.checker.period("join"):
+            while True:
+                try:
+                    return self.request(index, "/readyz")
+                except OSError as error:
+                    if time.monotonic() > deadline:
+                        sys.exit(f"broker {index} is not ready: {error}")
+                yield 0.2
 
     def start_client(self, language, name=None):
         name = name or f"{language}-{next(self.numbers)}"
@@ -145,11 +151,11 @@ class Soak:
         lanes = OTHER_LANES.get(language.removeprefix("old_"), LIBRARY_LANES)
         self.checker.progress[self.start_client(language)] = dict.fromkeys(lanes, time.monotonic())
 
-    def wait_for_exit(self, name, process):
+    def wait_for_exit(self, name, process, statuses=(0,)):
         deadline = time.monotonic() + EXIT_TIMEOUT_S
         while process.poll() is None and time.monotonic() < deadline:
             yield 0.1
-        if process.returncode != 0:
+        if process.returncode not in statuses:
             self.violation(f"{name} did not stop cleanly: status {process.returncode}")
             process.kill()
 
@@ -163,8 +169,11 @@ class Soak:
 
     def stop_broker(self, index):
         process = self.brokers.pop(index)
-        process.terminate()
-        yield from self.wait_for_exit(f"broker {index}", process)
+        # A forwarded fetch keeps a broker of 0.7.3 up until its watchdog ends it.
+        statuses = (0, 75) if self.runs_0_7_3[index] else (0,)
+        with self.checker.period("stop beside 0.7.3" if any(self.runs_0_7_3.values()) else "stop"):
+            process.terminate()
+            yield from self.wait_for_exit(f"broker {index}", process, statuses)
 
     def kill(self, victim, process):
         process.kill()
@@ -178,8 +187,8 @@ class Soak:
     def replace_clients(self):
         for delay_s in self.fault_delays(CLIENT_FAULT_INTERVAL_S):
             yield delay_s
-            # A cache shows a missing gap only if it outlives the broker's fault.
-            name = random.choice([name for name in self.clients if not name.startswith("caches")])
+            # A cache shows a missing gap, and a ledger a loss, only if it outlives the broker's fault.
+            name = random.choice([name for name in self.clients if not name.startswith(("caches", "deploys"))])
             action = random.choice(["stop", "kill"])
             language = name.partition("-")[0]
             self.faults[f"client {action}", language] += 1
@@ -199,14 +208,15 @@ class Soak:
             index = random.choice([1, 2])
             peers = [peer for peer in range(3) if peer != index]
             self.faults[f"broker {action}", str(index)] += 1
-            if action == "cut":
-                yield from self.cut_links(index, [random.choice(peers)])
-            elif action == "isolate":
-                yield from self.cut_links(index, peers)
-            elif action == "partition":
-                yield from self.partition(index, peers)
-            else:
-                yield from self.restart_broker(index, action)
+            with self.checker.period(action):
+                if action == "cut":
+                    yield from self.cut_links(index, [random.choice(peers)])
+                elif action == "isolate":
+                    yield from self.cut_links(index, peers)
+                elif action == "partition":
+                    yield from self.partition(index, peers)
+                else:
+                    yield from self.restart_broker(index, action)
 
     def restart_broker(self, index, action):
         self.say(f"{action} broker {index}")
@@ -413,7 +423,7 @@ class Soak:
 
 
 class RollingUpgrade(Soak):
-    """Upgrades the brokers and goes back, with clients of both releases. Nothing is killed, so no call may fail."""
+    """Upgrades the brokers, restarts them and goes back, with clients of both releases. Nothing is killed, so no call may fail."""
 
     def client_commands(self, sources, rust_client):
         commands = super().client_commands(sources, rust_client)
@@ -450,13 +460,15 @@ class RollingUpgrade(Soak):
 
     def stay_upgraded(self):
         self.checker.is_upgraded = True
-        yield 2 * RECOVERY_S
-        yield from self.wait_for_progress()
+        yield RECOVERY_S
+        # Nothing is excused in these stops.
+        yield from self.roll_brokers(self.executable)
         self.checker.is_upgraded = False
 
     def run(self):
         options = self.options
         old_clients = self.client_commands(options.old_sources, options.old_rust_client)
+        del old_clients["deploys"]
         self.commands |= {f"old_{language}": command for language, command in old_clients.items()}
         self.executable = options.old_broker
         for step in [

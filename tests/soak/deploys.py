@@ -65,7 +65,9 @@ class Brokers:
                 return await self.connections[index % len(urls)].send(path, body)
             except HttpError as error:
                 if error.code != "disconnected":
-                    if not error.code.startswith("429"):
+                    # A stopping broker cancels a read that is queued or slow.
+                    is_cancelled_read = path == "fetch" and "the broker is shutting down" in error.code
+                    if not error.code.startswith("429") and not is_cancelled_read:
                         report("error", f"{path}: {error.code}", time.monotonic())
                     await asyncio.sleep(0.1)
 

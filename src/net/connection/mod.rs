@@ -354,6 +354,7 @@ impl<S: HttpService> ConnectionTask<S> {
 
     /// Asks the service to check the head before the body is read. Returns `true` if it rejected
     /// the request, in which case the connection's final response has been queued.
+    /// Runs before any wait for a body, so it also lets an anonymous request be evicted meanwhile.
     fn rejected_before_body(&self, head: &Head<'_>, is_large: bool) -> bool {
         self.core.revoke_if_anonymous(&self.handle, head);
         let style = ResponseStyle { keep_alive: false, ..ResponseStyle::of(head) };

@@ -89,7 +89,7 @@ pub enum LeaderError {
     Overloaded,
     /// Not executed, for the given reason.
     Unavailable(String),
-    /// A request that may wait was given up, because this broker is about to exit.
+    /// A long poll or waiting query that shutdown has cancelled. It may have been executed.
     Stopping,
     /// Sent, but the link closed for the given reason before the response arrived.
     OutcomeUnknown(String),

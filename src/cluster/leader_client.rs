@@ -5,9 +5,8 @@
 //! for a short time; after that a push is spooled (buffered on local disk) and anything else fails.
 //! One that may have been executed is never sent again.
 //!
-//! A stopping leader also holds its clients' requests here, for its successor. Its engine would
-//! spool the pushes that it has when the term ends, and a push through another broker would
-//! overtake them.
+//! A stopping leader also holds its clients' requests here, for its successor. Otherwise its engine
+//! would spool the pending pushes when the term ends, and later ones could overtake them.
 //!
 //! Pipelined requests of a client connection execute in order, by three rules:
 //!
@@ -46,9 +45,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a push waits for the spool to drain. If every push were appended to it at once,
 /// the spool of a busy follower would never become empty.
 const SPOOL_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_500);
-
-/// How long shutdown waits for the response to a long poll that the leader was asked to end.
-const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often waiting requests are reconsidered.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -138,6 +134,7 @@ enum Action {
     /// Pass to this broker's engine, which spools a push unless it leads.
     ExecuteLocally,
     Fail,
+    /// Fail with [`LeaderError::Stopping`].
     Abort,
     Wait,
 }
@@ -229,14 +226,26 @@ impl LeaderClient {
         }
     }
 
-    /// Ends the requests that may wait, for shutdown, and sends no further ones. Cancelling them is
-    /// the last resort, because the leader may be committing an `autoAck` pop.
-    pub async fn stop(self: Rc<Self>) {
+    /// Half-closes the long polls and waiting queries, for shutdown, and sends no further ones.
+    pub fn stop(&self) {
         self.is_stopped.set(true);
-        let requests = self.requests.borrow().that_may_wait();
-        requests.iter().for_each(|&request_id| self.half_close(request_id));
-        runtime::sleep(LAST_RESPONSE_TIMEOUT).await;
-        requests.into_iter().for_each(|request_id| self.abort(request_id));
+        self.long_polls().into_iter().for_each(|request_id| self.half_close(request_id));
+    }
+
+    pub fn has_long_polls(&self) -> bool {
+        self.requests.borrow().pending.values().any(|pending| pending.kind.may_wait())
+    }
+
+    /// Cancels the requests that [`Self::stop`] has not ended. That loses the messages of an
+    /// `autoAck` pop that the leader is committing.
+    pub fn abort_long_polls(&self) {
+        self.long_polls().into_iter().for_each(|request_id| self.abort(request_id));
+    }
+
+    fn long_polls(&self) -> Vec<RequestId> {
+        let requests = self.requests.borrow();
+        let polls = requests.pending.iter().filter(|(_, pending)| pending.kind.may_wait());
+        polls.map(|(&request_id, _)| request_id).collect()
     }
 
     fn abort(&self, request_id: RequestId) {
@@ -470,11 +479,6 @@ impl Requests {
             is_half_closed: false,
         };
         self.pending.insert(request_id, pending);
-    }
-
-    fn that_may_wait(&self) -> Vec<RequestId> {
-        let requests = self.pending.iter().filter(|(_, pending)| pending.kind.may_wait());
-        requests.map(|(&request_id, _)| request_id).collect()
     }
 
     /// Takes a request off the queue and returns its sequence number.

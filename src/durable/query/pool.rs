@@ -340,11 +340,11 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
         let now = Instant::now();
         let max_wait = result.as_ref().ok().and_then(|outcome| outcome.max_wait);
         let deadline = request.received + max_wait.unwrap_or_default();
-        let may_wait = request.cancellation.may_wait() && !self.pool.config.shutdown.is_cancelled();
-        let is_fenced =
-            matches!(result, Err(RequestError::NotLeader)) && !request.id.is_forwarded();
-        if is_fenced && request.query.is_long_poll() && self.pool.config.shutdown.is_cancelled() {
-            // The successor can take over before the last run. A forwarded request continues there.
+        let is_stopping = self.pool.config.shutdown.is_cancelled();
+        let may_wait = request.cancellation.may_wait() && !is_stopping;
+        let is_replaced = is_stopping && matches!(result, Err(RequestError::NotLeader));
+        if is_replaced && request.query.is_long_poll() && !request.id.is_forwarded() {
+            // Unlike a forwarded fetch, this one cannot continue at the successor.
             self.sink.send(request.id, Err(RequestError::STOPPING));
         } else if now >= deadline || !may_wait {
             self.sink.send(request.id, result.map(|outcome| outcome.response));

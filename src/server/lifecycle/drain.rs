@@ -28,6 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// When the last responses from other brokers are given up. Leaves time to leave the cluster.
 const LINKS_LIMIT: Duration = Duration::from_millis(limits::SHUTDOWN_MS_MAX - 2_000);
 
+/// How long the leader has to respond to a long poll that it was asked to end.
+const LAST_POLL_MS: u64 = 2_000;
+
 /// The steps of shutdown that all cores finish together.
 pub(crate) struct Drain {
     cores: usize,
@@ -96,7 +99,7 @@ impl Drain {
 
         // The HTTP calls that have arrived meanwhile still receive replies over the existing links.
         connections.stop();
-        handler.end_forwarded_long_polls();
+        self.end_forwarded_long_polls(handler).await;
         let has_any_calls = || !calls.is_empty() || has_calls();
         self.wait_for_clients(calls_end, has_any_calls, || connections.is_empty()).await;
         calls.abort(handler);
@@ -135,6 +138,15 @@ impl Drain {
         if has_peers() {
             handler.with_messaging(|messaging, _| messaging.remove_stop_gate());
         }
+    }
+
+    async fn end_forwarded_long_polls(&self, handler: &RequestHandler) {
+        handler.end_relayed_long_polls();
+        let leader_clients = &handler.leader_clients;
+        leader_clients.iter().for_each(|it| it.stop());
+        let has_polls = || leader_clients.iter().any(|it| it.has_long_polls());
+        self.wait_for_clients(runtime::now().after_ms(LAST_POLL_MS), has_polls, || true).await;
+        leader_clients.iter().for_each(|it| it.abort_long_polls());
     }
 
     fn log_wait(&self) {

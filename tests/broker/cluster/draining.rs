@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use super::*;
 use crate::support::link::Link;
+use crate::support::poll::sleep;
 use crate::support::queue::{Message, name_with_owners, numbers};
 use crate::support::session::calls::Frame;
 use crate::support::setup::in_parallel;
 use crate::support::{Session, wait_until_formed};
-use queen_types::limits::FETCHES_WAITING_MAX;
+use queen_types::limits::{DRAIN_WRITE_MS, FETCHES_WAITING_MAX};
 
 const FETCH_FILL: &str = "waiting_fetches";
 
@@ -305,4 +306,26 @@ fn fetch_that_waits_at_a_stopping_leader_is_not_failed_by_the_takeover() {
             assert!(matches!(response.status, 200 | 429) || is_slow, "{}", response.text());
         }
     }
+}
+
+/// Clients have little time to read their responses after a long drain.
+#[test]
+#[ignore = "slow"]
+fn late_response_to_a_long_poll_is_written_after_a_long_drain() {
+    let pair = start();
+    push(&pair.leader, 1);
+    assert_eq!(consume(&pair.follower), [1]);
+    let call = LongCall::start(&pair.follower, &name_with_owners(2, 1, 2));
+    begin_drain(&pair.follower);
+    let clients = [(); 16].map(|()| send(&pair.follower, LONG_POLL));
+    wait_for_long_polls(&pair.leader, 16);
+    sleep(Duration::from_millis(DRAIN_WRITE_MS));
+
+    pair.leader.while_stopped(|| {
+        call.finish();
+        for mut client in clients {
+            assert_eq!(client.read().status, 429);
+        }
+    });
+    assert!(pair.follower.wait_for_exit().success());
 }

@@ -417,7 +417,7 @@ impl RequestHandler {
     }
 
     /// Ends the remote pops that are waiting, for shutdown.
-    pub(super) fn end_relayed_long_polls(&self) {
+    pub(crate) fn end_relayed_long_polls(&self) {
         let long_poll_id = |(&id, relay): (&u64, &Relay)| {
             matches!(relay.parts, Parts::Single(Some(_))).then_some(id)
         };

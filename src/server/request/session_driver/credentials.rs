@@ -47,8 +47,7 @@ impl Credentials {
     /// Verifies the fields of a `connect` frame. Returns no token if the session needs none.
     ///
     /// # Errors
-    /// Those of [`Self::authorize`]; or the claim, the header and the frame do not name exactly
-    /// one tenant between them.
+    /// Those of [`Self::authorize`], or there is not exactly one valid tenant.
     pub(super) fn connect(
         &self,
         router: &Router,
@@ -59,14 +58,17 @@ impl Credentials {
         let authorize = || self.authorize(router, text.ok_or(AuthError::Missing)?);
         let token = if self.is_exempt { None } else { Some(authorize()?) };
         let claim = token.as_ref().and_then(|token| token.principal.tenant());
-        let in_frame = tenant.filter(|_| router.tenancy).map(TenantId::parse);
-        let tenant = match (self.tenant, in_frame) {
-            (Err(TenantError::Missing), in_frame) => in_frame.unwrap_or(claim),
-            (Err(_), _) | (_, Some(None)) => None,
-            (Ok(header), Some(Some(it))) if it != header => Err(AuthError::OtherTenantInFrame)?,
-            (Ok(header), _) => Some(header),
+        let invalid = || RequestError::bad_request(TENANT_REQUIRED);
+        let header = match self.tenant {
+            Err(TenantError::Missing) => None,
+            header => Some(header.map_err(|_| invalid())?),
         };
-        let tenant = tenant.ok_or_else(|| RequestError::bad_request(TENANT_REQUIRED))?;
+        let frame = tenant.filter(|_| router.tenancy);
+        let frame = frame.map(|text| TenantId::parse(text).ok_or_else(invalid)).transpose()?;
+        let tenant = header.or(frame).or(claim).ok_or_else(invalid)?;
+        if frame.is_some_and(|frame| frame != tenant) {
+            return Err(AuthError::OtherTenantInFrame.into());
+        }
         if claim.is_some_and(|claim| claim != tenant) {
             return Err(AuthError::OtherTenant.into());
         }

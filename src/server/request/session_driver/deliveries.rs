@@ -62,10 +62,9 @@ impl Sink for Turn<'_> {
     #[inline]
     fn is_full(&self) -> bool {
         let socket = &self.driver.socket;
-        self.bytes >= TURN_BYTES
-            || (self.bytes >= SHORT_TURN_BYTES
-                && !(socket.allows_deferrable(TURN_BYTES)
-                    && socket.fits_user_share(2 * TURN_BYTES)))
+        let has_room =
+            || socket.allows_deferrable(TURN_BYTES) && socket.fits_user_share(2 * TURN_BYTES);
+        self.bytes >= TURN_BYTES || (self.bytes >= SHORT_TURN_BYTES && !has_room())
     }
 
     #[inline]

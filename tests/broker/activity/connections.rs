@@ -12,7 +12,7 @@ use crate::tenant::{Tenant, start, start_cluster};
 const PATH: &str = "/api/v1/activity/connections";
 
 fn connect(broker: &Broker, tenant: &Tenant, fields: Value) -> Session {
-    Session::connect(broker.plain_client(), with(json!({"tenant": tenant.id}), fields))
+    Session::connect(broker.plain_client().with_header("x-queen-tenant", &tenant.id), fields)
 }
 
 fn names(tenant: &Tenant, query: &str) -> Vec<String> {

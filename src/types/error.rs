@@ -234,10 +234,6 @@ impl RequestError {
         text: "a shard that this request needs has stalled or is far behind; retry shortly",
     };
 
-    /// For a long poll whose response shutdown cannot wait for.
-    pub const STOPPING: RequestError =
-        RequestError::Overloaded { text: "the broker is stopping; retry at another one" };
-
     /// Creates a [`RequestError::BadRequest`] without a reason or field.
     pub fn bad_request(text: impl Into<String>) -> RequestError {
         RequestError::BadRequest { text: text.into(), reason: None, field: None }

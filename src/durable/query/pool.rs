@@ -340,12 +340,12 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
         let now = Instant::now();
         let max_wait = result.as_ref().ok().and_then(|outcome| outcome.max_wait);
         let deadline = request.received + max_wait.unwrap_or_default();
-        let is_stopping = self.pool.config.shutdown.is_cancelled();
-        let may_wait = request.cancellation.may_wait() && !is_stopping;
-        let is_replaced = is_stopping && matches!(result, Err(RequestError::NotLeader));
-        if is_replaced && request.query.is_long_poll() && !request.id.is_forwarded() {
-            // Unlike a forwarded fetch, this one cannot continue at the successor.
-            self.sink.send(request.id, Err(RequestError::STOPPING));
+        let may_wait = request.cancellation.may_wait() && !self.pool.config.shutdown.is_cancelled();
+        let has_no_term = matches!(result, Err(RequestError::NotLeader));
+        if has_no_term && request.query.is_long_poll() && !request.id.is_forwarded() {
+            // A forwarded fetch is rerouted. This one gets the status of a waiting pop.
+            let text = "the leader of the durable class is changing; retry shortly";
+            self.sink.send(request.id, Err(RequestError::Overloaded { text }));
         } else if now >= deadline || !may_wait {
             self.sink.send(request.id, result.map(|outcome| outcome.response));
         } else if request.is_long_poll || lock(long_polls).fits(tenant, 1, FETCHES_WAITING_MAX) {

@@ -308,6 +308,17 @@ fn fetch_that_waits_at_a_stopping_leader_is_not_failed_by_the_takeover() {
     }
 }
 
+#[test]
+fn fetch_gets_429_until_the_successor_has_begun_its_term() {
+    let pair = start();
+    push(&pair.leader, 1);
+    let mut lock_holder = pair.database.client();
+    lock_holder.batch_execute("BEGIN; LOCK queen.term IN SHARE MODE").unwrap();
+    pair.leader.terminate();
+    wait_for_health(&pair.follower, "role", "leader");
+    send_fetch(&pair.follower).read().assert_error(429, "overloaded");
+}
+
 /// Clients have little time to read their responses after a long drain.
 #[test]
 #[ignore = "slow"]

@@ -31,6 +31,9 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// The interval for a healthy broker without peers, which has no failures to detect.
 const LONE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a stopping leader has to commit the pushes of its clients, whose new requests it holds.
+pub(super) const HANDOVER_DELAY: Duration = Duration::from_millis(250);
+
 /// How long a broker without a database connection gets to prove that it is running.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -120,7 +123,12 @@ impl HeartbeatThread {
 
     /// Invites the other brokers to take over. A lone broker keeps leading while it drains.
     pub fn resign(&self) {
-        self.cluster.resigned_at.get_or_init(Instant::now);
+        let has_peers = self.cluster.assessment.load().placement.peers().next().is_some();
+        let hands_over = has_peers && self.cluster.overall_role() == Role::Leader;
+        let delay = if hands_over { HANDOVER_DELAY } else { Duration::ZERO };
+        let at = self.cluster.resigns_at.get_or_init(|| Instant::now() + delay);
+        #[expect(clippy::disallowed_methods, reason = "the engines commit their last pushes")]
+        thread::sleep(at.saturating_duration_since(Instant::now()));
         if let Some(local) = self.cluster.assessment.load().placement.local {
             self.cluster.exclusion().on_stopping(local);
         }
@@ -335,7 +343,8 @@ impl Heartbeat {
     fn report(&self) -> Report {
         let EngineHealth { silence, error, .. } = (self.config.engine_health)();
         let stalled = silence > FAILURE_TIMEOUT;
-        let is_stopping = self.config.cluster.resigned_at.get().is_some();
+        let is_stopping =
+            self.config.cluster.resigns_at.get().is_some_and(|&at| at <= Instant::now());
         Report { can_lead: !stalled && !is_stopping && !self.is_yielding, is_stopping, error }
     }
 

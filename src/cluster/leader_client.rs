@@ -29,6 +29,7 @@ use bytes::Bytes;
 use hashbrown::HashSet;
 use uuid::Uuid;
 
+use super::heartbeat::HANDOVER_DELAY;
 use super::link::CHUNK_BYTES;
 use super::outbound::{ForwardOutcome, Outbound};
 use super::view::State;
@@ -177,7 +178,8 @@ impl LeaderClient {
     /// Whether this broker is a stopping leader that another is about to replace. If that does not
     /// happen in time, it continues to lead, like a lone broker.
     fn awaits_successor(&self, state: &State) -> bool {
-        self.cluster.resigned_at.get().is_some_and(|at| at.elapsed() < REROUTE_TIMEOUT)
+        let timeout = REROUTE_TIMEOUT - HANDOVER_DELAY;
+        self.cluster.resigns_at.get().is_some_and(|at| at.elapsed() < timeout)
             && state.role(self.log_group) == Role::Leader
             && state.heartbeat_error.is_none()
             && state.view.as_ref().is_some_and(|view| view.placement.peers().next().is_some())

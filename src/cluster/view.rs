@@ -134,8 +134,8 @@ pub struct Cluster {
     pub(super) heartbeat_thread: OnceLock<Thread>,
     pub(super) heartbeat_pulse: Pulse,
     pub(super) heartbeat_attempts: AtomicU64,
-    /// When this broker invited the others to take over, because it is stopping.
-    pub(super) resigned_at: OnceLock<Instant>,
+    /// Set at shutdown, to the time from which the other brokers may take over.
+    pub(super) resigns_at: OnceLock<Instant>,
     exclusion: Mutex<Exclusion>,
     /// The result of `exclusion` that is in force.
     pub(super) assessment: ArcSwap<Assessment>,
@@ -151,7 +151,7 @@ impl Cluster {
             heartbeat_thread: OnceLock::new(),
             heartbeat_pulse: Pulse::default(),
             heartbeat_attempts: AtomicU64::new(0),
-            resigned_at: OnceLock::new(),
+            resigns_at: OnceLock::new(),
             exclusion: Mutex::default(),
             assessment: ArcSwap::default(),
         }

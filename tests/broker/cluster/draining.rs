@@ -1,7 +1,7 @@
 //! A stopping broker passes on the responses of its peers, and invents none.
 
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::*;
 use crate::support::link::Link;
@@ -265,6 +265,20 @@ fn stopping_leader_passes_new_requests_to_its_successor_in_order() {
         assert!(pair.leader.wait_for_exit().success());
         true
     });
+}
+
+/// A takeover would spool the pushes that it has already passed to its engine.
+#[test]
+fn stopping_leader_has_time_to_commit_before_it_resigns() {
+    let pair = start();
+    let mut database = pair.database.client();
+    let resigned = "SELECT count(*) FILTER (WHERE can_lead) < 2 FROM queen.broker";
+    let signal = Instant::now();
+    pair.leader.send_sigterm();
+    eventually_within(WAIT_TIMEOUT, "the leader has resigned", || {
+        database.query_one(resigned, &[]).unwrap().get(0)
+    });
+    assert!(signal.elapsed() >= Duration::from_millis(250));
 }
 
 #[test]

@@ -206,7 +206,7 @@ export class Transaction {
 export interface EphemeralJob<T = unknown> {
   readonly payload: T;
   readonly partition: string;
-  /** The idempotency key of a durable message, or the id of an ephemeral one. */
+  /** The idempotency key of a durable message, or the id of an ephemeral one. A dead-letter replay changes it. */
   readonly key: string;
   readonly attempt: number;
   /** The subject of the token that pushed a durable message. */

@@ -200,6 +200,44 @@ def test_cache_answers_other_readers_when_the_first_cancels(path):
     run(source(path, {"asyncio.run(main())": CANCEL_THE_FIRST_READER}, containing="evict_if_failed"))
 
 
+# Wraps a handler so that its first job is dead-lettered after it has run.
+FAIL_ONCE = """
+from queen_rpc import PermanentError
+
+def fail_once(handler):
+    errors = [PermanentError("failed after the handler")]
+
+    def run(job):
+        handler(job)
+        if errors:
+            raise errors.pop()
+
+    return run
+"""
+
+
+def start_and_replay(start, queue, code):
+    program = start(*PYTHON, FAIL_ONCE + code, stdout=subprocess.PIPE)
+    wait_until(lambda: dead_letters(queue), program)
+    subprocess.check_call([os.environ["QUEEN_BROKER"], "dlq", "replay", queue], timeout=TIMEOUT_S)
+    return program
+
+
+def test_idempotency_key_survives_a_replay(start, name):
+    edits = {'"charges"': f'"{name}"', ", charge,": ", fail_once(charge),"}
+    worker = start_and_replay(start, name, source("docs/guides/durable-queues.md", edits, containing="def charge"))
+    wait_until(lambda: api.get(f"resources/queues/{name}/depth").json()["pending"] == 0, worker)
+    stop(worker)
+    first, replayed = worker.stdout.readlines()
+    assert first == replayed
+
+
+def test_result_is_found_after_a_replay(start, name):
+    edits = {'"sums"': f'"{name}"', ", add,": ", fail_once(add),"}
+    program = start_and_replay(start, name, source("docs/guides/job-recipes.md", edits, containing="wait_for_result"))
+    assert program.communicate(timeout=TIMEOUT_S)[0] == "{'sum': 5}\n"
+
+
 def test_stream_skips_bad_messages():
     assert "first minute: 12" in run(source("docs/guides/streams.md", {"sales = [": 'sales = [{"at": 0}, "bad", '}))
 

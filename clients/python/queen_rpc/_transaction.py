@@ -90,7 +90,7 @@ class Delivery(Generic[Payload]):
     _: KW_ONLY
     partition: str = "Default"
     key: str | None = None
-    """The idempotency key of a durable message, or the id of an ephemeral one."""
+    """The idempotency key of a durable message, or the id of an ephemeral one. A dead-letter replay changes it."""
     attempt: int = 1
     """The broker's count of deliveries. It can omit a durable job's first one."""
     subject: str | None = None

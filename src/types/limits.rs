@@ -363,7 +363,7 @@ pub const FETCH_WAIT_MS_MAX: u64 = 30_000;
 pub const FETCHES_WAITING_MAX: usize = 64;
 
 /// How far the `safeTime` of `/partitions/changed` trails the clock. A message commits within this
-/// time of its timestamp, or never.
+/// time of its timestamp, or never, unless it is spooled.
 pub const SAFE_TIME_MS: u64 = 5_000;
 
 // Worker threads

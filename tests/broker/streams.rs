@@ -135,6 +135,33 @@ fn rejected_cycles_change_nothing() {
 }
 
 #[test]
+fn dead_lettering_the_first_message_of_a_batch_loses_no_result() {
+    for status in ["failed", "dlq"] {
+        let mut stream = Stream::on(Tenant::new());
+        let options = json!({"queue": "q", "options": {"retryLimit": 0}});
+        stream.tenant.post("configure", options).expect(200);
+        let mut cycle = stream.cycle("a", 3);
+        cycle["ack"]["status"] = status.into();
+        assert_eq!(stream.commit(cycle)["ack_result"]["dlq"], true);
+        stream.assert_effects(&[]);
+
+        // Each message is either a dead letter or delivered again.
+        let dead_letters = stream.tenant.get("dlq?queue=q")["messages"].take();
+        let batch = stream.tenant.pop("q", POP);
+        let kept = [column(&dead_letters, "transactionId"), column(&batch, "transactionId")];
+        assert_eq!(kept.concat(), ["a", "b", "c"]);
+
+        // A later message is failed after the ones before it have been completed.
+        stream.lease_id = batch[0]["leaseId"].clone();
+        stream.commit(with(stream.cycle("b", 1), json!({"release_lease": false})));
+        let mut cycle = stream.cycle("c", 1);
+        cycle["ack"]["status"] = status.into();
+        assert_eq!(stream.commit(cycle)["ack_result"]["dlq"], true);
+        stream.assert_effects(&["b"]);
+    }
+}
+
+#[test]
 fn link_beside_a_payload_is_ignored_only_in_cycles() {
     let stream = Stream::on(Tenant::new());
     let link = json!({"partitionId": stream.ids["partition_id"], "offset": 0});

@@ -52,8 +52,8 @@ struct Entry {
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ChangesResponse")]
 struct Response<'a> {
-    /// Every message with an earlier timestamp is already visible, or will never commit. Clients
-    /// pass it as the next `since`.
+    /// Except for spooled messages, every message with an earlier timestamp is already visible, or
+    /// will never commit. Clients pass it as the next `since`.
     safe_time: MicroTimestamp,
     safe_time_degraded: bool,
     entries: Vec<ChangedPage<'a>>,

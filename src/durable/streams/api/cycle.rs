@@ -56,7 +56,7 @@ struct StateOp<'a> {
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 struct CycleAck {
-    /// Of the last message to settle.
+    /// Of the last message to complete. With `failed` or `dlq`, of the batch's first unsettled message, because dead-lettering also settles the earlier ones, without their results.
     transaction_id: Option<String>,
     lease_id: Option<String>,
     status: Option<String>,

@@ -163,11 +163,13 @@ impl Planner<'_> {
             }
             let is_ready = match self.join_queue(key, &name, pop) {
                 Ok(Joined::Group(queue, group_id)) => {
-                    self.cache.queue_mut(queue).subscribers.insert(key);
                     let consumers = &mut self.events(queue).consumers;
                     consumers.push(ConsumerEvent::Polled { group_id });
                     consumers.extend(labels.clone().map(ConsumerEvent::Discovered));
-                    self.select_from_queue(queue, group_id, selection)
+                    let is_ready = self.select_from_queue(queue, group_id, selection);
+                    // A signal ends the subscription, and selecting signals if it moves a cursor.
+                    self.cache.queue_mut(queue).subscribers.insert(key);
+                    is_ready
                 }
                 Ok(Joined::Unmatched) => false,
                 // It stays ready, so that the error is reported instead of an empty queue.

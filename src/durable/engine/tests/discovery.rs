@@ -82,3 +82,15 @@ fn loads_of_a_large_push_do_not_keep_long_polls_busy() {
         assert!(engine.outcomes.len() >= groups, "the pops receive the messages");
     }
 }
+
+#[test]
+fn queue_is_still_watched_after_a_pop_has_expired_its_messages() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    let next = || Pop { batch: 1, ..next_batch() };
+    let items = ["n.0/p/a", "n.0/p/b"].map(|path| PushItem { ttl_ms: Some(0), ..item(path) });
+    engine.call(Command::Push(items.into())).unwrap();
+    engine.advance(1_000);
+    assert_eq!(engine.pop(next()), NOTHING);
+    engine.push("n.0/p/c");
+    assert_eq!(engine.pop(next()), ["c"]);
+}

@@ -143,7 +143,64 @@ fn long_poll_does_not_starve_a_push_that_exceeds_the_pin_budget() {
     simulate(2, 0, 5_000, &actions);
 }
 
+/// Consumes a namespace whose messages expire, are delayed or reach `maxDeliveries`. A pop by name
+/// must then find nothing that pops by namespace have missed.
+fn compare_pops(is_cold: bool, actions: &[(u8, usize)]) {
+    // Without a cache, two queues that both have a deadline would keep evicting each other.
+    let (cache_bytes, queues) =
+        if is_cold { (0, &["ns.0"][..]) } else { (AMPLE_BYTES, &["ns.0", "ns.1"][..]) };
+    let mut engine = Harness::new(cache_bytes);
+    let by_namespace = |batch| Pop { batch, lease_s: Some(1), ..pop("ns.*") };
+    for (id, &(action, n)) in actions.iter().enumerate() {
+        let queue = queues[n % queues.len()];
+        match action {
+            0..3 => {
+                let ttl_ms = [None, Some(0), Some(0), Some(500)][n / 4 % 4];
+                let item = PushItem { ttl_ms, ..item(&format!("{queue}/{}/{id}", n / 2 % 2)) };
+                engine.call(Command::Push(vec![item])).unwrap();
+            }
+            3..6 => {
+                let status = [AckStatus::Completed, AckStatus::Failed][n % 2];
+                // The others are left to expire.
+                for message in engine.pop(by_namespace([1, 1, 3][n % 3])).iter().take(n / 6 % 3) {
+                    engine.ack(Ack { status, ..message.ack() });
+                }
+            }
+            6 => {
+                let changes = OptionChanges {
+                    delay_s: Set([0, 2][n / 2 % 2]),
+                    max_deliveries: Set([0, 1, 2][n / 4 % 3]),
+                    ..OptionChanges::default()
+                };
+                let configure =
+                    Configure { queue: queue.into(), replace: false, changes, warnings: vec![] };
+                engine.call(Command::Configure(configure)).unwrap();
+            }
+            // From here on, messages also expire in the background.
+            7 if n % 4 == 0 => engine.start_tickers(),
+            _ => engine.advance([100, 600, 1_100][n % 3]),
+        }
+    }
+    for queue in queues {
+        engine.push(&format!("{queue}/0/last"));
+    }
+    // Every lease and delay ends.
+    engine.advance(60_000);
+    while !engine.pop(auto_ack(by_namespace(1))).is_empty() {}
+    for queue in queues {
+        assert_eq!(engine.pop(pop(queue)), NOTHING, "in {queue}");
+    }
+}
+
 proptest! {
+    #[test]
+    fn pop_by_namespace_finds_what_a_pop_by_name_would(
+        is_cold: bool,
+        actions in prop::collection::vec((0..9_u8, 0..144_usize), 0..40),
+    ) {
+        compare_pops(is_cold, &actions);
+    }
+
     #[test]
     #[ignore = "slow"]
     fn every_interleaving_is_lossless_and_ordered(

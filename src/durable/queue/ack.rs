@@ -274,7 +274,7 @@ impl Planner<'_> {
         }))?;
         let time = AckTime { sent_us: self.sent_us, now_us: self.now_us };
         let options = self.options(cursor.partition.queue);
-        let mut settled = settle(&state, options, time, &items);
+        let mut settled = settle(&state, options, self.is_conflated(cursor), time, &items);
         let after = &mut settled.state;
         let mut failures =
             items.iter().filter(|it| matches!(it.status, AckStatus::Failed | AckStatus::Retry));

@@ -120,6 +120,7 @@ pub(crate) struct Settled {
 pub(crate) fn settle(
     before: &CursorState,
     options: &QueueOptions,
+    is_conflated: bool,
     AckTime { sent_us, now_us }: AckTime,
     items: &[AckItem<'_>],
 ) -> Settled {
@@ -166,7 +167,7 @@ pub(crate) fn settle(
         }
     }
     if let Some(failure) = failure {
-        fail(&mut settled, failure, options, now_us, items);
+        fail(&mut settled, failure, options, is_conflated, now_us, items);
         settled.error = error_of(items, failure_offset).filter(|_| !settled.is_exhausted);
     }
     for (item, outcome) in items.iter().zip(&mut settled.outcomes) {
@@ -212,6 +213,7 @@ fn fail(
     settled: &mut Settled,
     (offset, status): (i64, AckStatus),
     options: &QueueOptions,
+    is_conflated: bool,
     now_us: i64,
     items: &[AckItem<'_>],
 ) {
@@ -222,7 +224,7 @@ fn fail(
     }
     let mut own_items = items.iter().filter(|item| item.offset == Some(offset));
     let limit = options.retry_limit_or(own_items.find_map(|item| item.default_retry_limit));
-    let is_last = is_last_delivery(state, offset, options, items);
+    let is_last = is_last_delivery(state, offset, options, is_conflated, items);
     if i64::from(state.retries) < i64::from(limit) && !is_last {
         let delay_ms = options.retry_delay_ms.unwrap_or(backoff_ms(state.retries));
         state.retries += 1;
@@ -242,17 +244,19 @@ fn fail(
 }
 
 /// Whether a failed message has reached `maxDeliveries`. It must be the only one that failed, and
-/// no delivered message may precede it, because that one would be settled too.
+/// no delivered message may precede it, because that one would be settled too. A conflating group
+/// was not given the messages before it.
 fn is_last_delivery(
     state: &CursorState,
     offset: i64,
     options: &QueueOptions,
+    is_conflated: bool,
     items: &[AckItem<'_>],
 ) -> bool {
     let mut failures = items.iter().filter(|item| item.status == AckStatus::Failed);
     // `attempts` is 0 for a message that follows completed ones in its batch.
     (1..=state.attempts.max(1).unsigned_abs()).contains(&options.max_deliveries)
-        && (offset == state.committed || offset < state.isolated_end)
+        && (offset == state.committed || (is_conflated && offset < state.isolated_end))
         && failures.all(|item| item.offset == Some(offset))
 }
 
@@ -377,7 +381,7 @@ mod tests {
     }
 
     fn apply(state: &CursorState, items: &[AckItem<'_>]) -> Settled {
-        settle(state, &options(1), TIME, items)
+        settle(state, &options(1), false, TIME, items)
     }
 
     #[test]
@@ -444,7 +448,8 @@ mod tests {
         assert_eq!((failed.offset, &*failed.error, failed.retries), (10, "broken", 1));
         assert_eq!((second.state.committed, second.state.retries), (11, 0));
         assert!(second.outcomes[0].dead_lettered);
-        let no_retries = settle(&leased(), &options(0), TIME, &[item(10, AckStatus::Failed)]);
+        let no_retries =
+            settle(&leased(), &options(0), false, TIME, &[item(10, AckStatus::Failed)]);
         assert_eq!(no_retries.failed.len(), 1);
     }
 
@@ -455,7 +460,7 @@ mod tests {
             dead_letter_after_retries: false,
             ..options(0)
         };
-        let settled = settle(&leased(), &options, TIME, &[item(10, AckStatus::Failed)]);
+        let settled = settle(&leased(), &options, false, TIME, &[item(10, AckStatus::Failed)]);
         assert_eq!((settled.failed, settled.state.committed), (vec![], 11));
         assert!(!settled.outcomes[0].dead_lettered);
     }
@@ -503,7 +508,7 @@ mod tests {
         let dead = settled.outcomes.iter().map(|one| one.dead_lettered);
         assert_eq!(dead.collect::<Vec<_>>(), [true, false, false]);
         // With no retries left, the failed message is dead-lettered too.
-        let settled = settle(&leased(), &options(0), TIME, &items);
+        let settled = settle(&leased(), &options(0), false, TIME, &items);
         let offsets: Vec<i64> = settled.failed.iter().map(|one| one.offset).collect();
         assert_eq!((offsets, settled.state.committed), (vec![10, 12], 13));
     }
@@ -548,7 +553,8 @@ mod tests {
             [0, 1, 2, 3, 13, 14, 999].map(|retries| {
                 let options = QueueOptions { retry_delay_ms, ..options(1_000) };
                 let before = CursorState { retries, ..leased() };
-                let settled = settle(&before, &options, TIME, &[item(10, AckStatus::Failed)]);
+                let settled =
+                    settle(&before, &options, false, TIME, &[item(10, AckStatus::Failed)]);
                 (settled.state.held_until_us - NOW).max(0) / 1_000
             })
         };
@@ -565,7 +571,7 @@ mod tests {
         {
             let pauses_ms = (0..)
                 .map(|retries| {
-                    settle(&CursorState { retries, ..leased() }, &options, TIME, &failed)
+                    settle(&CursorState { retries, ..leased() }, &options, false, TIME, &failed)
                 })
                 .take_while(|settled| !settled.is_exhausted)
                 .map(|settled| (settled.state.held_until_us - NOW).max(0) as u64 / 1_000);
@@ -580,7 +586,7 @@ mod tests {
     fn retry_delay_applies_only_to_failed() {
         let options = QueueOptions { retry_delay_ms: Some(5), ..options(3) };
         let held = |status| {
-            let settled = settle(&leased(), &options, TIME, &[item(10, status)]);
+            let settled = settle(&leased(), &options, false, TIME, &[item(10, status)]);
             settled.state.held_until_us
         };
         assert_eq!((held(AckStatus::Failed), held(AckStatus::Retry)), (NOW + 5_000, 0));

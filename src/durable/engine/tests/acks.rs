@@ -290,3 +290,28 @@ fn failure_at_the_delivery_limit_blames_no_other_message() {
         assert!(engine.store.dead_letters.is_empty());
     }
 }
+
+#[test]
+fn failure_in_a_part_of_a_split_batch_settles_no_earlier_message() {
+    warm_and_cold(|engine| {
+        let next_part = |engine: &mut Harness| engine.pop(Pop { omits_batch: true, ..pop("q") });
+        engine.push("a b c d");
+        let batch = next_part(engine);
+        engine.call(Command::Ack(batch.iter().map(failure_of).collect())).unwrap();
+        let half = next_part(engine);
+        assert_eq!(half, ["a", "b"]);
+        engine.configure(|options| options.max_deliveries = Set(2));
+        engine.ack(failure_of(&half[1]));
+        assert_eq!(next_part(engine), ["a"]);
+    });
+}
+
+#[test]
+fn last_failure_of_a_conflating_group_is_dead_lettered_at_once() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.configure(|options| options.max_deliveries = Set(1));
+    engine.push("a b c");
+    let newest = engine.pop(Pop { conflation: Some(true), ..pop("q") });
+    assert_eq!(newest, ["c"]);
+    assert!(engine.ack(failure_of(&newest[0])).dead_lettered);
+}

@@ -327,6 +327,12 @@ impl CachedPartition {
         self.cursors.iter().map(|(_, state)| state.committed)
     }
 
+    /// The offset after the last expired message that follows a live one, or else 0.
+    pub(crate) fn holes_end(&self) -> i64 {
+        let last = self.expired.as_ref().and_then(|expired| expired.holes.max());
+        last.map_or(0, |offset| offset as i64 + 1)
+    }
+
     /// The position of the slowest of `groups` groups; the oldest message if there are none, or
     /// if a cursor is not loaded.
     pub(crate) fn slowest(&self, groups: usize) -> i64 {

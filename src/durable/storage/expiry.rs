@@ -98,7 +98,8 @@ impl ExpiredOffsets {
 pub struct PartitionExpiry {
     pub(crate) partition: NewPartition,
     pub(crate) expired: ExpiredOffsets,
-    /// Zero and the position of each cursor. Statistics need the number of holes after them.
+    /// Zero, the position of each cursor, and the end of the holes, which a seek or a new group can
+    /// pass without changing this row. Statistics need the number of holes after each.
     pub(crate) positions: BTreeSet<i64>,
 }
 

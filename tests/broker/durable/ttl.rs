@@ -82,6 +82,28 @@ fn expiry_is_visible_and_survives_a_restart() {
 }
 
 #[test]
+fn group_that_starts_after_expired_messages_counts_the_later_ones() {
+    let mut fixture = start(&[]);
+    let mut tenant = Tenant::on(&fixture.broker);
+    let items = |prefix: &str, count: usize, fields: Value| {
+        Value::from_iter((0..count).map(|n| item(&format!("{prefix}{n}"), fields.clone())))
+    };
+    tenant.push_items(items("live", 1, json!({})));
+    assert_fields(
+        &tenant.pop("q", "consumerGroup=g&subscriptionMode=all"),
+        json!([{"data": "live0"}]),
+    );
+    tenant.push_items(items("expired", 50, json!({"ttlMs": 1})));
+    tenant.wait_for("dlq?queue=q", json!({"total": 50}));
+    tenant.post("consumer-groups/g/queues/q/seek", json!({"toEnd": true})).expect(200);
+    tenant.restart(&mut fixture, &[]);
+    assert_eq!(tenant.pop("q", "consumerGroup=late&subscriptionMode=new"), json!([]));
+    tenant.push_items(items("later", 20, json!({})));
+    assert_fields(&tenant.get("resources/queues/q/depth"), json!({"pending": 20}));
+    assert_fields(&tenant.get("consumer-groups"), json!([{"totalLag": 20}, {"totalLag": 20}]));
+}
+
+#[test]
 fn dropped_message_is_listed_as_expired() {
     let tenant = Tenant::new();
     let wait_for_statuses = |statuses: &[&str]| {

@@ -168,7 +168,7 @@ pub struct EngineStatus {
     policies: Arc<ArcSwap<Policies>>,
     needs_ping: AtomicBool,
     term: AtomicI64,
-    spool_damage: ArcSwapOption<String>,
+    spool_fault: ArcSwapOption<String>,
     spooled: AtomicU64,
     spooled_bytes: AtomicU64,
     spool_backlogs: Mutex<Vec<SpoolBacklog>>,
@@ -265,13 +265,17 @@ impl EngineStatus {
         *lock(&self.spool_backlogs) = backlogs;
     }
 
-    /// Describes a damaged spool file, if there is one.
-    pub fn spool_damage(&self) -> Option<String> {
-        self.spool_damage.load().as_deref().cloned()
+    /// Describes why the spool cannot be read or written, or a damaged file in it.
+    pub fn spool_fault(&self) -> Option<String> {
+        self.spool_fault.load().as_deref().cloned()
     }
 
-    pub(crate) fn set_spool_damage(&self, damage: Option<String>) {
-        self.spool_damage.store(damage.map(Arc::new));
+    /// Also logs a new fault.
+    pub(crate) fn set_spool_fault(&self, fault: Option<String>) {
+        if let Some(text) = fault.as_ref().filter(|_| fault != self.spool_fault()) {
+            tracing::error!("{text}");
+        }
+        self.spool_fault.store(fault.map(Arc::new));
     }
 
     /// Records the events of a committed batch, and logs the first miss of the dedup cache.

@@ -165,8 +165,9 @@ impl Engine {
         if self.storage.is_some() || self.connects_only_to_lead() {
             self.responder.spooler.retry_recovery();
         }
-        let damage = self.responder.spooler.damage();
-        self.config.status.set_spool_damage(damage);
+        // The size goes first, so that a spool that has just been opened never seems healthy and empty.
+        self.config.status.set_spooled(self.responder.spooler.size());
+        self.config.status.set_spool_fault(self.responder.spooler.fault());
         // A leader notices a broken connection through its commits.
         if self.leader.is_none() {
             self.ping();

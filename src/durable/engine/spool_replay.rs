@@ -83,10 +83,10 @@ impl Engine {
     }
 
     fn start_replay_step(&mut self) -> Result<(), SpoolError> {
-        let step = SpoolReplay {
-            rejection: self.replay.rejection.clone(),
-            ..self.responder.spooler.next_step(self.replay.step_entries, self.replay.step_size.0)?
-        };
+        let spooler = &mut self.responder.spooler;
+        let step = spooler.next_step(self.replay.step_entries, self.replay.step_size.0);
+        spooler.record_fault(&step);
+        let step = SpoolReplay { rejection: self.replay.rejection.clone(), ..step? };
         self.replay.in_flight = Some(StepInFlight {
             entries: step.entries.len(),
             bytes: step.entries.iter().map(|entry| entry.record.packed_bytes()).sum(),

@@ -11,6 +11,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Access, access};
 use uuid::Uuid;
 
 use super::format::{
@@ -119,6 +120,19 @@ pub(super) fn measure(dir: &Path) -> (u64, u64) {
     let paths = list(dir, SPOOL_EXTENSION).unwrap_or_default();
     let bytes: u64 = paths.iter().flat_map(fs::metadata).map(|metadata| metadata.len()).sum();
     (bytes / ENTRY_HEADER_BYTES as u64, bytes)
+}
+
+/// Checks that this process may list `dir` and create files in it.
+pub(super) fn check_access(dir: &Path) -> io::Result<()> {
+    Ok(access(dir, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK)?)
+}
+
+/// The directory itself or, if it is known to be missing, the one in which it would be created.
+pub(super) fn nearest_existing(dir: &Path) -> &Path {
+    let is_missing = |path: &&Path| {
+        fs::symlink_metadata(path).is_err_and(|err| err.kind() == io::ErrorKind::NotFound)
+    };
+    dir.ancestors().find(|path| !is_missing(path)).unwrap_or(Path::new("."))
 }
 
 /// The files with this extension, sorted by name.

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::fs::FlockOperation;
+use rustix::fs::{FlockOperation, OFlags};
 use uuid::Uuid;
 
 use super::file::{FileName, SpoolFile, inspect, list};
@@ -139,6 +139,13 @@ impl Spool {
         }
     }
 
+    /// Whether the operator has removed a file. Fails if the whole directory is missing or
+    /// unreadable, because its files may return.
+    fn is_removed(&self, file: &SpoolFile) -> io::Result<bool> {
+        let exists = file.path.try_exists()?;
+        fs::read_dir(&self.dir).map(|_| !exists)
+    }
+
     /// Deletes a file, unless it is damaged.
     fn discard(&mut self, file: &SpoolFile) -> io::Result<()> {
         if file.is_damaged {
@@ -257,7 +264,8 @@ impl Spool {
         // A failed write ends the series. A copy of the directory may have its entries, so their
         // numbers must not be used again.
         let writer = match self.writer.take().zip(self.files.back()) {
-            Some((writer, last)) if last.bytes < FILE_ROTATION_BYTES => {
+            // Entries that were appended to a removed file would be lost.
+            Some((writer, last)) if last.bytes < FILE_ROTATION_BYTES && last.path.exists() => {
                 extend_file(writer, last.bytes, &bytes)?
             }
             _ => self.create_file(next, &bytes)?,
@@ -352,7 +360,7 @@ impl Spool {
         let mut read_bytes = 0;
         for index in 0..self.oldest_series().count() {
             let end = self.files[index].end;
-            if end <= from {
+            if end <= from || self.is_removed(&self.files[index])? {
                 continue;
             }
             let file = &mut self.files[index];
@@ -401,7 +409,10 @@ impl Spool {
                 self.writer = None;
             }
             self.release_shares(&file);
-            if position == SpoolReplayResult::EXPIRED_POSITION {
+            if self.is_removed(&file)? {
+                let path = file.path.display();
+                tracing::error!("the spool file {path} is gone; its pending messages are lost");
+            } else if position == SpoolReplayResult::EXPIRED_POSITION {
                 self.set_aside(&file.path, EXPIRED_EXTENSION)?;
             } else {
                 self.discard(&file)?;
@@ -437,9 +448,14 @@ fn damage_text(path: &Path) -> String {
     )
 }
 
+/// Opens or creates a file for writing. A broker that runs as root must not follow a link there.
+fn create_without_following(path: &Path) -> io::Result<File> {
+    File::options().write(true).create(true).custom_flags(OFlags::NOFOLLOW.bits() as i32).open(path)
+}
+
 /// Locks the directory. Retries because a forked child can briefly hold an inherited lock.
 fn lock_dir(dir: &Path, lock_timeout: Duration) -> io::Result<File> {
-    let lock = File::create(dir.join("lock"))?;
+    let lock = create_without_following(&dir.join("lock"))?;
     let deadline = Instant::now() + lock_timeout;
     while rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
         if deadline <= Instant::now() {
@@ -461,7 +477,7 @@ fn load_identity(dir: &Path) -> io::Result<Uuid> {
         Err(_) => {
             let identity = Uuid::now_v7();
             let temp_path = dir.join("identity.new");
-            let mut file = File::create(&temp_path)?;
+            let mut file = create_without_following(&temp_path)?;
             file.write_all(identity.to_string().as_bytes())?;
             file.sync_all()?;
             fs::rename(&temp_path, &path)?;

@@ -2,13 +2,13 @@
 //! Encrypts them, and tracks how far they have been replayed into PostgreSQL. Only the replay
 //! deduplicates, because a queue's window cannot be read during an outage.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::file::measure;
+use super::file::{check_access, measure, nearest_existing};
 use super::log::{LOCK_TIMEOUT_MS, Spool, SpoolError};
 use crate::clock::broker_now_us;
 use crate::status::{EngineStatus, SpooledPartitions};
@@ -61,11 +61,24 @@ impl SpoolConfig {
         }
     }
 
-    /// Publishes the size of the spool that a previous run has left. Call this before the broker
+    /// Publishes the state of the spool that a previous run has left. Call this before the broker
     /// serves requests, because the engine opens the spool later.
-    pub fn report_size(&self, status: &EngineStatus) {
+    pub fn report_state(&self, status: &EngineStatus) {
         status.spooled_partitions.set_loading(true);
         status.set_spooled(measure(&self.dir));
+        status.set_spool_fault(self.access_fault(nearest_existing(&self.dir)));
+    }
+
+    fn access_fault(&self, dir: &Path) -> Option<String> {
+        check_access(dir).err().map(|err| self.describe(&err.into()))
+    }
+
+    fn describe(&self, error: &SpoolError) -> String {
+        let remedy = match error {
+            SpoolError::Io(_) => "; give this broker its own directory, with access to all files",
+            _ => "",
+        };
+        format!("{}: {error}{remedy}", self.dir.display())
     }
 }
 
@@ -85,6 +98,8 @@ pub(crate) struct Spooler {
     /// The result of [`Self::size`] until the spool is open.
     unopened_size: (u64, u64),
     partitions: Arc<SpooledPartitions>,
+    /// Why the last attempt to open the spool, or to read its next entries, has failed.
+    fault: Option<String>,
     /// Suppresses repeated log lines.
     last_error: Option<String>,
 }
@@ -102,6 +117,7 @@ impl Spooler {
             cipher,
             spool: None,
             partitions,
+            fault: None,
             last_error: None,
         }
     }
@@ -119,18 +135,14 @@ impl Spooler {
     }
 
     fn recover_within(&mut self, lock_timeout: Duration) {
-        if !self.config.dir.is_dir() {
+        if matches!(self.config.dir.try_exists(), Ok(false)) {
             self.unopened_size = (0, 0);
+            self.fault = None;
             self.partitions.set_loading(false);
             return;
         }
-        if let Err(err) = self.open_within(lock_timeout) {
-            let text = err.to_string();
-            if self.last_error.as_ref() != Some(&text) {
-                tracing::error!(dir = %self.config.dir.display(), "{text}");
-                self.last_error = Some(text);
-            }
-        }
+        // `fault` reports a failure.
+        let _ = self.open_within(lock_timeout);
     }
 
     fn open(&mut self) -> Result<&mut Spool, SpoolError> {
@@ -140,6 +152,7 @@ impl Spooler {
     fn open_within(&mut self, lock_timeout: Duration) -> Result<&mut Spool, SpoolError> {
         if self.spool.is_none() {
             let loaded = self.load(lock_timeout);
+            self.record_fault(&loaded);
             self.partitions.set_loading(false);
             if loaded.is_err() {
                 self.unopened_size = measure(&self.config.dir);
@@ -181,9 +194,17 @@ impl Spooler {
         self.spool.as_ref().map(Spool::backlogs).unwrap_or_default()
     }
 
-    /// See [`Spool::damage`].
-    pub(crate) fn damage(&self) -> Option<String> {
-        self.spool.as_ref()?.damage()
+    /// Describes why the spool cannot be read or written, or else its [`Spool::damage`].
+    pub(crate) fn fault(&self) -> Option<String> {
+        let dir = &self.config.dir;
+        // Only opening the spool creates its directory.
+        let dir = if self.spool.is_some() { dir } else { nearest_existing(dir) };
+        let fault = self.fault.clone().or_else(|| self.config.access_fault(dir));
+        fault.or_else(|| self.spool.as_ref()?.damage())
+    }
+
+    pub(crate) fn record_fault<T>(&mut self, result: &Result<T, SpoolError>) {
+        self.fault = result.as_ref().err().map(|error| self.config.describe(error));
     }
 
     /// Sets the replay position that the database returned for the last step, and drops the entries
@@ -510,7 +531,7 @@ mod tests {
             }
             assert_eq!((ids, broker.size().0), (vec![10, 13, 14], 0));
             drop(broker);
-            assert!(spooler(&dir).damage().is_some());
+            assert!(spooler(&dir).fault().is_some());
         }
     }
 

@@ -96,7 +96,7 @@ fn full_state(broker: &BrokerView<'_>) -> State {
                 .iter()
                 .find_map(|leader_client| leader_client.degraded_reason())
                 .or_else(|| broker.owner_client.brokers().into_iter().find_map(|peer| peer.error))
-                .or_else(|| broker.status.engines.iter().find_map(|engine| engine.spool_damage()))
+                .or_else(|| broker.status.engines.iter().find_map(|engine| engine.spool_fault()))
         });
     state.reason = state
         .reason

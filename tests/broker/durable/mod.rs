@@ -25,6 +25,7 @@ mod reads;
 mod replication;
 mod restarts;
 mod retention;
+mod spool_faults;
 mod spool_order;
 mod spool_recovery;
 mod traces;

@@ -11,13 +11,13 @@ use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
 use crate::support::data_dir::{DataDir, copy};
 use crate::support::{Broker, Database, eventually_within, wait_until_formed};
 
-fn start(database: &Database, data_dir: &DataDir) -> Broker {
+pub(super) fn start(database: &Database, data_dir: &DataDir) -> Broker {
     let builder = durable_broker(database).set("RETENTION_INTERVAL", 200);
     builder.set("QUEEN_DATA_DIR", data_dir.data().display()).start()
 }
 
 /// Starts a broker with a queue that does not deduplicate, so that a second replay is visible.
-fn deploy() -> (Database, DataDir, Broker) {
+pub(super) fn deploy() -> (Database, DataDir, Broker) {
     let database = Database::create();
     let data_dir = DataDir::empty();
     let broker = start(&database, &data_dir);
@@ -27,31 +27,31 @@ fn deploy() -> (Database, DataDir, Broker) {
     (database, data_dir, broker)
 }
 
-fn set_paused(broker: &Broker, enabled: bool) {
+pub(super) fn set_paused(broker: &Broker, enabled: bool) {
     let body = json!({"enabled": enabled});
     broker.plain_client().post("/api/v1/system/maintenance", &body).expect(200);
 }
 
 #[track_caller]
-fn push(broker: &Broker, ids: &[impl AsRef<str>]) -> Value {
+pub(super) fn push(broker: &Broker, ids: &[impl AsRef<str>]) -> Value {
     let items = ids.iter().map(|id| json!({"queue": "q", "transactionId": id.as_ref()}));
     let body = json!({"items": Vec::from_iter(items)});
     broker.plain_client().post("/api/v1/push", &body).expect(201)[0]["status"].take()
 }
 
 #[track_caller]
-fn spool(broker: &Broker, ids: &[impl AsRef<str>]) {
+pub(super) fn spool(broker: &Broker, ids: &[impl AsRef<str>]) {
     set_paused(broker, true);
     assert_eq!(push(broker, ids), "buffered");
 }
 
 #[track_caller]
-fn replay(broker: &Broker) {
+pub(super) fn replay(broker: &Broker) {
     set_paused(broker, false);
     wait_until_drained(broker);
 }
 
-fn consume(broker: &Broker) -> Vec<String> {
+pub(super) fn consume(broker: &Broker) -> Vec<String> {
     let target = "/api/v1/pop/queue/q?consumerGroup=g&subscriptionMode=all&batch=99&autoAck=true";
     let popped = broker.plain_client().get(target).expect(200);
     let messages = popped["messages"].as_array().unwrap().iter();
@@ -64,7 +64,7 @@ fn copy_of(data_dir: &DataDir) -> DataDir {
     other
 }
 
-fn files(data_dir: &DataDir, extension: &str) -> Vec<PathBuf> {
+pub(super) fn files(data_dir: &DataDir, extension: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(data_dir.data().join("spool")).unwrap();
     let paths = entries.map(|entry| entry.unwrap().path());
     paths.filter(|path| path.extension() == Some(extension.as_ref())).collect()

@@ -99,7 +99,7 @@ fn engine_configs(
         .split(log_groups)
         .map_err(|error| Fatal::Configuration { errors: vec![error] })?;
     let engine = |(log_group, spool): (usize, SpoolConfig)| {
-        spool.report_size(&shared.status.engines[log_group]);
+        spool.report_state(&shared.status.engines[log_group]);
         let cluster = Arc::clone(&shared.cluster);
         let endpoint = Arc::clone(&shared.endpoint);
         let (database, endpoint) = match log_group {

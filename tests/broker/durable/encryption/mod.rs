@@ -364,6 +364,13 @@ fn spool_is_encrypted_and_waits_for_its_key() {
     eventually_within(WAIT_TIMEOUT, "the key mismatch is logged", || {
         env.broker.output().contains("spool entry 0 is encrypted with another key")
     });
+    eventually_within(WAIT_TIMEOUT, "health reports the key mismatch", || {
+        let health = env.broker.plain_client().get("/health").json();
+        let reason = health["reason"].to_string();
+        health["status"] == "degraded"
+            && reason.contains(env.data_dir.data().to_str().unwrap())
+            && reason.contains("QUEEN_ENCRYPTION_KEY")
+    });
     // New pushes are spooled behind the unreadable entries. The replay drops the retry.
     assert_eq!(env.push("b"), "buffered");
     assert_eq!(env.push("d"), "buffered");

@@ -30,8 +30,8 @@ pub(crate) struct Changes {
     queue_ids: HashSet<i64>,
     /// Admin operations name their queue, which may not be cached. `None` means all of the tenant's.
     names: HashSet<(TenantId, Option<Arc<str>>)>,
-    /// Retention pauses after each step of a spool replay. The step's messages may be old enough to
-    /// delete, but a later step needs them to recognize a retry.
+    /// No consumed message is deleted just after a step of a spool replay, unless the disk is nearly
+    /// full. Its messages may be old enough, but a later step needs them to recognize a retry.
     pub(super) paused_until_us: i64,
 }
 

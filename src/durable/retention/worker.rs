@@ -78,15 +78,18 @@ fn run(
         && stopped.recv_deadline(resume_at.max(*due)) == Err(RecvTimeoutError::Timeout)
     {
         let started = Instant::now();
-        if term.clock.now_us() < lock(changes).paused_until_us {
-            resume_at = started + config.interval;
+        let is_consumed = matches!(scan.kind, ScanKind::Consumed);
+        let is_disk_low =
+            disk.limits_deletions() || disk.usage().is_some_and(|it| it.is_nearly_full());
+        if is_consumed && !is_disk_low && term.clock.now_us() < lock(changes).paused_until_us {
+            *due = started + config.interval;
             continue;
         }
         let step = term.connect(&mut storage).and_then(|store| {
-            if matches!(scan.kind, ScanKind::Consumed) && scan.is_complete {
+            if is_consumed && scan.is_complete {
                 let changed = std::mem::take(&mut *lock(changes));
                 let changed = changed.into_queue_ids(store).ok();
-                if disk.limits_deletions() || disk.usage().is_some_and(|it| it.is_nearly_full()) {
+                if is_disk_low {
                     schedule.end_postponements();
                 }
                 scan.queue_ids = schedule.start_round(changed, term.clock.now_us());

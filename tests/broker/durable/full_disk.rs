@@ -89,7 +89,7 @@ fn embedded_database_and_spool_report_their_space() {
     broker.terminate();
 }
 
-fn embedded_broker(data_dir: &DataDir) -> Broker {
+pub(super) fn embedded_broker(data_dir: &DataDir) -> Broker {
     let builder =
         BrokerBuilder::any().set("QUEEN_DURABLE", "on").set("QUEEN_ALLOW_FSYNC_OFF", "on");
     builder.set("RETENTION_INTERVAL", 100).set("QUEEN_DATA_DIR", data_dir.data().display()).start()

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::durable::fixture::wait_until_drained;
+use crate::durable::fixture::{wait_until_connected, wait_until_drained};
 use crate::support::data_dir::DataDir;
 use crate::tenant::*;
 
@@ -71,4 +71,54 @@ fn retention_keeps_a_replayed_message_for_ten_seconds() {
         tenant.get("messages?queue=q")["messages"] == json!([])
     });
     assert!(resumed.elapsed() >= Duration::from_secs(10));
+}
+
+/// Replays one message after another, as under a load that keeps the spool from draining.
+#[track_caller]
+fn replay_until(tenant: &Tenant, what: &str, condition: impl Fn() -> bool) {
+    eventually_within(WAIT_TIMEOUT, what, || {
+        set_paused(tenant, true);
+        tenant.post("push", json!({"items": [{"queue": "busy"}]})).expect(201);
+        set_paused(tenant, false);
+        eventually_within(WAIT_TIMEOUT, "the replay ends", || {
+            tenant.get("status/buffers")["pending"] == 0
+        });
+        condition()
+    });
+}
+
+#[test]
+fn rows_of_a_deleted_queue_are_removed_during_a_replay() {
+    let fixture = start(&[("RETENTION_INTERVAL", "100")]);
+    let tenant = Tenant::on(&fixture.broker);
+    tenant.post("push", push("q", "a")).expect(201);
+    replay_until(&tenant, "the first replay", || true);
+    tenant.request("DELETE", "resources/queues/q", "").expect(200);
+    replay_until(&tenant, "only the partition of the other queue remains", || {
+        let sql = "SELECT count(*) FROM queen.durable_partition";
+        fixture.database.client().query_one(sql, &[]).unwrap().get::<_, i64>(0) == 1
+    });
+}
+
+#[test]
+#[ignore = "needs mount"]
+fn consumed_messages_are_deleted_during_a_replay_if_the_disk_is_nearly_full() {
+    let mut data_dir = DataDir::empty();
+    data_dir.mount("400m");
+    data_dir.copy_template_cluster();
+    let space = rustix::fs::statvfs(data_dir.data()).unwrap();
+    let filler_bytes = space.f_bavail * space.f_frsize - (170 << 20);
+    std::fs::write(data_dir.data().join("filler"), vec![0; filler_bytes as usize]).unwrap();
+    let broker = super::full_disk::embedded_broker(&data_dir);
+    wait_until_connected(&broker);
+    let tenant = Tenant::on(&broker);
+    let options = json!({"retentionEnabled": true, "retentionSeconds": 1, "dedupWindowSeconds": 1});
+    tenant.configure(options);
+    tenant.post("push", push("q", "a")).expect(201);
+    replay_until(&tenant, "the first replay", || true);
+    assert_eq!(tenant.consume(), ["a"]);
+    replay_until(&tenant, "retention deletes the message", || {
+        tenant.get("messages?queue=q")["messages"] == json!([])
+    });
+    broker.terminate();
 }

@@ -212,22 +212,19 @@ pub(super) fn kill_orphans(cluster: &Path, limit: Duration) -> bool {
     })
 }
 
-/// Kills the orphans of a dead server, and removes its `postmaster.pid` if an unrelated process has
-/// reused the PID. PostgreSQL would otherwise fail to start.
+/// Kills the orphans of a dead server, and removes its `postmaster.pid` if that has no PID, as after
+/// a power cut, or one that an unrelated process has reused. PostgreSQL would otherwise fail to start.
 pub(super) fn clean_up_dead_server(dir: &DataDir) -> Result<(), EmbeddedError> {
     let cluster = dir.cluster();
-    let Some(file) = PidFile::read(&cluster) else {
-        return Ok(());
+    let path = PidFile::path(&cluster);
+    let is_stale = match PidFile::read(&cluster) {
+        Some(file) if file.process.is_server_of(&cluster) => false,
+        Some(file) => kill_orphans(&cluster, CLEANUP_TIMEOUT) && file.process.is_alive(),
+        // Without a PID, a live server cannot be told from orphans, so nothing is killed.
+        None => path.exists() && server_processes(&cluster).is_empty(),
     };
-    if file.process.is_server_of(&cluster) || !kill_orphans(&cluster, CLEANUP_TIMEOUT) {
-        return Ok(());
-    }
-    if file.process.is_alive() {
-        tracing::info!(
-            pid = file.process.number(),
-            "removing stale postmaster.pid; its PID belongs to an unrelated process"
-        );
-        let path = PidFile::path(&cluster);
+    if is_stale {
+        tracing::info!("removing stale postmaster.pid; no server uses the cluster");
         std::fs::remove_file(&path).map_err(|err| dir.io_error("removing", &path, err))?;
     }
     Ok(())

@@ -175,6 +175,37 @@ fn stale_pid_file_does_not_kill_unrelated_process() {
     assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }
 
+/// A power cut can leave the file in these states.
+#[test]
+fn pid_file_without_a_pid_is_removed() {
+    let data_dir = DataDir::with_cluster();
+    let mut cluster = data_dir.open();
+    for bytes in [&[][..], &[0; 90]] {
+        fs::write(data_dir.cluster().join("postmaster.pid"), bytes).expect("access file");
+        assert_eq!(start(&mut cluster), Started::Started);
+        assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
+    }
+}
+
+#[test]
+fn empty_pid_file_of_a_running_server_is_kept() {
+    let data_dir = DataDir::with_cluster();
+    start(&mut data_dir.open());
+    let pid = data_dir.postmaster().expect("the server runs");
+    let file = data_dir.cluster().join("postmaster.pid");
+    let original = fs::read(&file).expect("access file");
+    // A running server would notice the change, and shut down.
+    signal(pid, Signal::STOP);
+    fs::write(&file, "").expect("access file");
+    let started = try_start(&mut data_dir.open());
+    let remaining = fs::read(&file).ok();
+    fs::write(&file, original).expect("access file");
+    signal(pid, Signal::CONT);
+    assert!(matches!(started, Err(EmbeddedError::StartFailed { .. })), "{started:?}");
+    assert_eq!(remaining, Some(Vec::new()));
+    assert!(is_alive(pid));
+}
+
 #[test]
 fn hung_server_is_reported_as_stalled() {
     let data_dir = DataDir::with_cluster();

@@ -13,7 +13,7 @@ use super::task::{StepOutcome, Task, TaskKind};
 use crate::admin::Scope;
 use crate::cache::{DiscoveryKey, PartitionRef, QueueKey};
 use crate::queue_meter::ConsumerEvent;
-use crate::storage::{CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
+use crate::storage::{CheckSubject, CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
 use crate::types::{Pop, PopTarget, QUEUE_MODE_GROUP, StartPosition};
 use queen_types::{QueueClass, RequestError, TenantId};
 
@@ -87,6 +87,10 @@ impl Planner<'_> {
         // their expiry. Without other groups, no message has been consumed.
         if start != StartPosition::New && !self.cache.queue(key).group_ids.is_empty() {
             self.prepare_rewind(key, true);
+        } else if matches!(start, StartPosition::At(_)) && self.options(key).has_message_ttl {
+            // The group may start between expired messages. The check counts those after it.
+            let subject = CheckSubject::RewoundPartitions { after: "".into() };
+            self.schedule_check(key, subject, self.now_us);
         }
         let id = self.cache.allocate_id();
         let queue = self.cache.queue(key);

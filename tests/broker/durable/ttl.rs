@@ -104,6 +104,25 @@ fn group_that_starts_after_expired_messages_counts_the_later_ones() {
 }
 
 #[test]
+fn first_group_that_starts_between_expired_messages_counts_the_later_ones() {
+    let mut fixture = start(&[]);
+    let mut tenant = Tenant::on(&fixture.broker);
+    let expiring = |id| item(id, json!({"ttlMs": 1}));
+    tenant.push_items(json!([item("a", json!({})), expiring("b"), expiring("c")]));
+    tenant.wait_for("dlq?queue=q", json!({"total": 2}));
+    tenant.push_items(json!([item("d", json!({})), expiring("e")]));
+    tenant.wait_for("dlq?queue=q", json!({"total": 3}));
+    let listed = tenant.get("messages?queue=q")["messages"].take();
+    let live = listed.as_array().unwrap().iter().find(|it| it["transactionId"] == "d");
+    let created_at = live.unwrap()["createdAt"].as_str().unwrap();
+    tenant.restart(&mut fixture, &[]);
+    let query = format!("consumerGroup=g&subscriptionFrom={created_at}");
+    assert_eq!(tenant.pop("q/partition/other", &query), json!([]));
+    tenant.wait_for("resources/queues/q/depth?group=g", json!({"pending": 1}));
+    assert_fields(&tenant.pop("q", "consumerGroup=g&batch=9"), json!([{"data": "d"}]));
+}
+
+#[test]
 fn dropped_message_is_listed_as_expired() {
     let tenant = Tenant::new();
     let wait_for_statuses = |statuses: &[&str]| {

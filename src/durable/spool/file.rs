@@ -11,7 +11,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Access, access};
+use rustix::fs::{Access, AtFlags, CWD, accessat};
 use uuid::Uuid;
 
 use super::format::{
@@ -124,7 +124,8 @@ pub(super) fn measure(dir: &Path) -> (u64, u64) {
 
 /// Checks that this process may list `dir` and create files in it.
 pub(super) fn check_access(dir: &Path) -> io::Result<()> {
-    Ok(access(dir, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK)?)
+    let access = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
+    Ok(accessat(CWD, dir, access, AtFlags::EACCESS)?)
 }
 
 /// The directory itself or, if it is known to be missing, the one in which it would be created.

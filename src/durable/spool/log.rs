@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -61,6 +61,7 @@ pub(crate) enum SpoolError {
 #[derive(Debug)]
 pub(crate) struct Spool {
     dir: PathBuf,
+    dir_id: (u64, u64),
     /// Held as long as the spool is open.
     _lock: File,
     bytes_max: u64,
@@ -94,6 +95,7 @@ impl Spool {
         let lock = lock_dir(dir, lock_timeout)?;
         let mut spool = Spool {
             dir: dir.to_owned(),
+            dir_id: directory_id(dir)?,
             _lock: lock,
             bytes_max,
             files: VecDeque::new(),
@@ -139,11 +141,14 @@ impl Spool {
         }
     }
 
-    /// Whether the operator has removed a file. Fails if the whole directory is missing or
-    /// unreadable, because its files may return.
+    /// Whether the operator has removed a file. Fails if the directory is missing, unreadable or
+    /// another one, because its files may return.
     fn is_removed(&self, file: &SpoolFile) -> io::Result<bool> {
         let exists = file.path.try_exists()?;
-        fs::read_dir(&self.dir).map(|_| !exists)
+        if !exists && directory_id(&self.dir)? != self.dir_id {
+            return Err(io::Error::other("its directory was unmounted or replaced"));
+        }
+        Ok(!exists)
     }
 
     /// Deletes a file, unless it is damaged.
@@ -237,6 +242,10 @@ impl Spool {
         entries: &[SpoolEntry],
         encrypt: impl Fn(Uuid, u64, &SpoolEntry) -> SpoolEntry,
     ) -> Result<u64, SpoolError> {
+        // Entries that were appended to a removed file would be lost.
+        if self.files.back().map_or(Ok(false), |last| self.is_removed(last))? {
+            self.writer = None;
+        }
         let next = self.next_name();
         let mut bytes = Vec::new();
         let mut sizes = Vec::new();
@@ -264,8 +273,7 @@ impl Spool {
         // A failed write ends the series. A copy of the directory may have its entries, so their
         // numbers must not be used again.
         let writer = match self.writer.take().zip(self.files.back()) {
-            // Entries that were appended to a removed file would be lost.
-            Some((writer, last)) if last.bytes < FILE_ROTATION_BYTES && last.path.exists() => {
+            Some((writer, last)) if last.bytes < FILE_ROTATION_BYTES => {
                 extend_file(writer, last.bytes, &bytes)?
             }
             _ => self.create_file(next, &bytes)?,
@@ -446,6 +454,11 @@ fn damage_text(path: &Path) -> String {
          are replayed, it is kept as *.{DAMAGED_EXTENSION} until you remove it",
         path.display()
     )
+}
+
+/// The device and inode of a readable directory.
+fn directory_id(dir: &Path) -> io::Result<(u64, u64)> {
+    File::open(dir)?.metadata().map(|it| (it.dev(), it.ino()))
 }
 
 /// Opens or creates a file for writing. A broker that runs as root must not follow a link there.

@@ -75,7 +75,7 @@ impl SpoolConfig {
 
     fn describe(&self, error: &SpoolError) -> String {
         let remedy = match error {
-            SpoolError::Io(_) => "; give this broker its own directory, with access to all files",
+            SpoolError::Io(_) => "; check its mount, owner and files, including `lock`",
             _ => "",
         };
         format!("{}: {error}{remedy}", self.dir.display())

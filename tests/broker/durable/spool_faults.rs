@@ -129,13 +129,16 @@ fn removed_files_do_not_block_or_lose_other_messages() {
 }
 
 #[test]
-fn missing_directory_blocks_the_replay_until_it_returns() {
+fn missing_or_replaced_directory_blocks_the_replay_until_it_returns() {
     let (_database, data_dir, broker) = spool_three_files();
     let (spool_dir, elsewhere) = (data_dir.data().join("spool"), data_dir.root().join("moved"));
     fs::rename(&spool_dir, &elsewhere).unwrap();
     set_paused(&broker, false);
     broker.wait_for_log("spool replay failed");
     wait_for_fault(&broker, &data_dir, "No such file");
+    // An unmounted volume leaves such a directory.
+    fs::create_dir(&spool_dir).unwrap();
+    wait_for_fault(&broker, &data_dir, "unmounted or replaced");
     fs::rename(&elsewhere, &spool_dir).unwrap();
     wait_until_drained(&broker);
     assert_eq!(consume(&broker), ["a", "b", "c"]);

@@ -218,9 +218,8 @@ impl QueueRegistry {
     }
 
     fn delete_if_abandoned(&self, now: MonoTime, queue: &Arc<SharedQueue>) -> bool {
-        let idle_ms = self.abandoned.idle_ms;
-        let is_deleted = self.last_paused(now).after_ms(idle_ms) <= now
-            && self.remove(queue, |it| it.mark_dead_if_abandoned(now, idle_ms));
+        let (pause, idle_ms) = (self.last_pause(now), self.abandoned.idle_ms);
+        let is_deleted = self.remove(queue, |it| it.mark_dead_if_abandoned(now, pause, idle_ms));
         self.abandoned.record(now, Removal::Queues, is_deleted.into(), queue);
         is_deleted
     }

@@ -111,14 +111,58 @@ fn pause_restarts_the_idle_time_of_a_queue() {
 }
 
 #[test]
-fn queue_that_was_abandoned_before_a_pause_makes_room_after_the_idle_time() {
+fn queue_that_was_abandoned_before_a_pause_still_makes_room() {
+    for pause_ms in [100, 2 * IDLE_MS] {
+        let mut broker = Broker::new(3, false, IDLE_MS);
+        broker.push("q", "a", large(5 << 20)).unwrap();
+        broker.sleep(2 * IDLE_MS);
+        broker.pause(pause_ms);
+        broker.pause(pause_ms);
+        broker.push("other", "a", large(5 << 20)).unwrap();
+    }
+}
+
+#[test]
+fn cursor_that_was_abandoned_before_a_pause_still_makes_room() {
+    for mut broker in brokers() {
+        broker.take(pop("q", Some("a"), "departed"));
+        broker.keep_reading(2 * IDLE_MS);
+        for pause_ms in [0, 100, 2 * IDLE_MS, 100] {
+            broker.pause(pause_ms);
+            broker.stream("a").unwrap();
+        }
+    }
+}
+
+/// Without the first pause, the queue would be abandoned before the second.
+#[test]
+fn queue_in_use_gets_a_whole_idle_time_after_each_of_several_pauses() {
     let mut broker = Broker::new(3, false, IDLE_MS);
     broker.push("q", "a", large(5 << 20)).unwrap();
-    broker.sleep(2 * IDLE_MS);
-    broker.pause(1_000);
-    broker.push("other", "a", large(5 << 20)).unwrap_err();
-    broker.sleep(IDLE_MS);
+    for pause_ms in [0, 2 * IDLE_MS, 100, 100] {
+        broker.pause(pause_ms);
+        broker.sleep(IDLE_MS - 1_000);
+        broker.push("other", "a", large(5 << 20)).unwrap_err();
+    }
+    broker.sleep(2_000);
+    broker.pause(100);
     broker.push("other", "a", large(5 << 20)).unwrap();
+}
+
+/// The last request of such a worker is older than the idle time.
+#[test]
+fn long_lease_that_ends_in_a_pause_counts_as_use() {
+    for partition in [Some("a"), None] {
+        for mut broker in brokers() {
+            broker.configure("q", r#"{"policy":"dropOldest","leaseSeconds":900}"#);
+            broker.push("q", "a", small(2)).unwrap();
+            broker.take(Pop { batch: 1, ..lease("q", partition, "slow") });
+            broker.keep_reading(890_000);
+            broker.pause(2 * IDLE_MS);
+            broker.run_short_of_overhead();
+            assert_eq!(broker.backlog("slow"), Some((2, 0)), "{partition:?}");
+        }
+    }
 }
 
 #[test]

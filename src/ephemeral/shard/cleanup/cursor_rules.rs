@@ -1,7 +1,7 @@
 //! Decides when the cursors of a queue are abandoned, and when they expire.
 
 use super::unused::ExpiryPeriod;
-use crate::registry::{PopMode, QueueRegistry, SharedGroup};
+use crate::registry::{Pause, PopMode, QueueRegistry, SharedGroup};
 use crate::shard::partition::Cursor;
 use crate::shard::queue::{LocalQueue, QueueGroup};
 use crate::types::{Policy, Tier};
@@ -11,7 +11,7 @@ use queen_types::MonoTime;
 #[derive(Clone, Copy)]
 pub(super) struct CursorRules {
     now: MonoTime,
-    last_paused: MonoTime,
+    pause: Pause,
     /// `None` if nothing is ever abandoned.
     idle_ms: Option<u64>,
     /// The idle time, if the queue is implicit and has one.
@@ -21,27 +21,16 @@ pub(super) struct CursorRules {
     expiry: ExpiryPeriod,
 }
 
-fn after(start: MonoTime, period_ms: Option<u64>) -> MonoTime {
-    period_ms.map_or(MonoTime::NEVER, |ms| start.after_ms(ms))
-}
-
 impl CursorRules {
     pub(super) fn new(now: MonoTime, registry: &QueueRegistry, queue: &LocalQueue) -> CursorRules {
-        let last_paused = registry.last_paused(now);
+        let pause = registry.last_pause(now);
         let idle_ms = Some(registry.abandoned().idle_ms).filter(|&ms| ms > 0);
         let lossy_ms = match queue.options.policy {
             Policy::DropOldest => idle_ms,
             Policy::Reject => idle_ms.zip(queue.options.ttl_ms).map(|(idle, ttl)| idle.max(ttl)),
         };
         let implicit_ms = idle_ms.filter(|_| queue.shared.configuration().tier == Tier::Implicit);
-        CursorRules {
-            now,
-            last_paused,
-            idle_ms,
-            implicit_ms,
-            lossy_ms,
-            expiry: queue.cursor_expiry,
-        }
+        CursorRules { now, pause, idle_ms, implicit_ms, lossy_ms, expiry: queue.cursor_expiry }
     }
 
     fn unused_ms(self, group: &SharedGroup) -> Option<u64> {
@@ -55,38 +44,37 @@ impl CursorRules {
     fn last_use(self, group: &QueueGroup, cursor: &Cursor) -> MonoTime {
         let by_name = cursor.is_named().then_some(cursor.named_at);
         let by_wildcard = group.holds_all().then(|| group.shared.last_wildcard_use(self.now));
-        let last_use = by_name.max(by_wildcard).filter(|_| !cursor.is_busy());
-        last_use.unwrap_or(self.now).max(self.last_paused)
+        by_name.max(by_wildcard).filter(|_| !cursor.is_busy()).unwrap_or(self.now)
     }
 
-    fn last_group_use(self, group: &SharedGroup) -> MonoTime {
-        group.last_use(self.now).max(self.last_paused)
+    fn idle_end(self, last_use: MonoTime, period_ms: Option<u64>) -> MonoTime {
+        period_ms.map_or(MonoTime::NEVER, |ms| self.pause.idle_since(last_use, ms).after_ms(ms))
     }
 
     /// The time from which the cursor is abandoned, unless it is used before.
     pub(super) fn abandoned_at(self, group: &QueueGroup, cursor: &Cursor) -> MonoTime {
-        after(self.last_use(group, cursor), self.unused_ms(&group.shared))
+        self.idle_end(self.last_use(group, cursor), self.unused_ms(&group.shared))
     }
 
     /// Whether all cursors of the group are abandoned.
     pub(super) fn is_abandoned(self, group: &SharedGroup) -> bool {
-        after(self.last_group_use(group), self.unused_ms(group)) <= self.now
+        self.idle_end(group.last_use(self.now), self.unused_ms(group)) <= self.now
     }
 
     /// When `groupExpiresMs` deletes the cursor alone. `unused` deletes whole groups, which covers
     /// those that name no partition.
     pub(super) fn expires_at(self, group: &QueueGroup, cursor: &Cursor) -> MonoTime {
         if group.shared.named_partitions() == 0
-            || self.expiry.end(self.last_group_use(&group.shared)) <= self.now
+            || self.expiry.end(group.shared.last_use(self.now).max(self.pause.end)) <= self.now
         {
             return MonoTime::NEVER;
         }
-        self.expiry.end(self.last_use(group, cursor))
+        self.expiry.end(self.last_use(group, cursor).max(self.pause.end))
     }
 
     /// When a message may be dropped, if its partition has no cursor in use.
     pub(super) fn old_at(self, pushed: MonoTime) -> MonoTime {
-        after(pushed.max(self.last_paused), self.implicit_ms)
+        self.idle_end(pushed, self.implicit_ms)
     }
 
     /// Whether a full queue may drop such messages: it is being read, and no group acks. A pause does
@@ -94,7 +82,9 @@ impl CursorRules {
     pub(super) fn may_drop_old(self, queue: &LocalQueue) -> bool {
         let is_reading = |group: &SharedGroup| {
             group.mode() == PopMode::AutoAck
-                && after(group.last_use(self.now), self.implicit_ms) > self.now
+                && self
+                    .implicit_ms
+                    .is_none_or(|ms| group.last_use(self.now).after_ms(ms) > self.now)
         };
         queue.groups.iter().any(|group| is_reading(&group.shared))
             && queue

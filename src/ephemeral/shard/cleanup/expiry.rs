@@ -185,9 +185,9 @@ impl Shard {
         Progress::Finished
     }
 
-    /// The start of the idle time of a ring or queue. A pause counts as use.
+    /// The start of the idle time of a ring or queue, which a pause can postpone.
     pub(crate) fn idle_since(&self, now: MonoTime, touched: MonoTime) -> MonoTime {
-        touched.max(self.registry.last_paused(now))
+        self.registry.last_pause(now).idle_since(touched, self.settings.implicit_idle_ms)
     }
 
     /// When a ring or implicit queue that was last used at `touched` may be collected.

@@ -152,7 +152,7 @@ impl Shard {
         // Time during which consumers could not reach the queue does not count as idle.
         let is_here = !shared.is_dead() && self.registry.owns(shared.tenant().id(), shared.name());
         let last_unreachable =
-            if is_here { self.registry.last_paused(event.now) } else { event.now };
+            if is_here { self.registry.last_pause(event.now).end } else { event.now };
         timer.queue.since = timer.queue.since.max(last_unreachable);
         timer.groups.since = timer.groups.since.max(last_unreachable);
         let mut last_use = shared.renewed();

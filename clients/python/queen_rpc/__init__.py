@@ -115,6 +115,7 @@ class Client(DurableQueues):
         self._settings = SimpleNamespace(
             urls=parsed,
             get_token=token if callable(token) else None,
+            token_due_at=0,
             tenant=tenant,
             name=name,
             tls=tls,

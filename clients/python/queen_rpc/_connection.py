@@ -63,7 +63,7 @@ class Connection:
         self.should_close = asyncio.Event()
         self.runs = 0  # The calls of `Client.run` in progress.
         self.run_error = None
-        self.tokens = settings.get_token and TokenSource(settings.get_token, set_token)
+        self.tokens = settings.get_token and TokenSource(settings, set_token)
 
         self.http = Http(self)
         self.isolation = Isolation()
@@ -117,7 +117,7 @@ class Connection:
     async def run(self):
         """Opens sessions. `close` cancels this task, and so does the end of `asyncio.run`."""
         backoff = Backoff()
-        renewing = self.tokens and self.loop.create_task(self.tokens.keep_fresh(lambda: self.settings.token))
+        renewing = self.tokens and self.loop.create_task(self.tokens.keep_fresh())
         with suppress(asyncio.CancelledError):
             while not self.closed_error:
                 await self.is_session_needed.wait()

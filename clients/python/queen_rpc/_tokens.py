@@ -67,16 +67,21 @@ async def call_without_blocking(function):
 
 
 class TokenSource:
-    def __init__(self, function, on_token):
-        self.function = function
+    """Renews the token for one event loop. All loops share it and its due time through `settings`."""
+
+    def __init__(self, settings, on_token):
+        self.settings = settings
         self.on_token = on_token
         self.error = None  # Why the last call of the function has failed, if it has.
-        self.due_at = 0
+        self.retry_at = 0
         self.attempts = 0  # Calls of the function since a broker last accepted a token.
         self.lock = asyncio.Lock()
 
+    def due_at(self):
+        return max(self.settings.token_due_at, self.retry_at)
+
     def is_due(self):
-        return time() >= self.due_at
+        return time() >= self.due_at()
 
     async def refresh(self):
         """Returns when the function, if it is due or running, has ended."""
@@ -86,32 +91,32 @@ class TokenSource:
             self.attempts += 1
             try:
                 # `gather` returns the function's own CancelledError, which would otherwise close the client.
-                calling = asyncio.gather(call_without_blocking(self.function), return_exceptions=True)
+                calling = asyncio.gather(call_without_blocking(self.settings.get_token), return_exceptions=True)
                 (token,) = await asyncio.wait_for(calling, FUNCTION_TIMEOUT_S)
                 if isinstance(token, BaseException):
                     raise token if isinstance(token, Exception) else RuntimeError(repr(token))
                 if not (token and isinstance(token, str)):
                     raise TypeError("the function must return a string")
                 self.on_token(token)
-                self.due_at, self.error = time() + lifetime_s(token) / 2, None
+                self.settings.token_due_at, self.error = time() + lifetime_s(token) / 2, None
             except Exception as error:
-                self.due_at = time() + self.retry_delay_s()
+                self.retry_at = time() + self.retry_delay_s()
                 self.error = QueenError("unavailable", f"cannot get a token: {error!r}")
 
-    async def keep_fresh(self, has_token):
+    async def keep_fresh(self):
         while True:
-            if self.is_due() and has_token():
+            if self.is_due() and self.settings.token:
                 await self.refresh()
                 if self.error:
                     log.warning("%s", self.error)
-            await asyncio.sleep(CHECK_INTERVAL_S if self.is_due() else min(self.due_at - time(), CHECK_INTERVAL_S))
+            await asyncio.sleep(CHECK_INTERVAL_S if self.is_due() else min(self.due_at() - time(), CHECK_INTERVAL_S))
 
     def on_accepted(self):
         self.attempts = 0
 
     def on_rejected(self):
         """A token that has been accepted before is replaced at once, and a new one after a delay."""
-        self.due_at = min(self.due_at, time() + self.retry_delay_s())
+        self.settings.token_due_at = min(self.settings.token_due_at, time() + self.retry_delay_s())
 
     def retry_delay_s(self):
         if not self.attempts:

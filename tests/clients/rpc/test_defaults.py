@@ -211,6 +211,36 @@ def test_rejected_token_of_an_async_function_is_replaced(secured_url):
         eventually(lambda: not code_of(client.members, "q"))
 
 
+def test_event_loops_share_a_token_until_it_is_due(secured_url):
+    def get_token():
+        tokens.append(make_token(600 + len(tokens)))
+        return tokens[-1]
+
+    async def use():
+        await client.members("q", LONG)
+        await asyncio.sleep(0.05)  # A renewal would run in the background.
+
+    tokens = []
+    client = Client(secured_url, token=get_token)
+    for _ in range(5):
+        asyncio.run(use())
+    assert len(tokens) == 1
+    with patch("queen_rpc._tokens.time", lambda: time.time() + 400):
+        eventually(lambda: asyncio.run(use()) or len(tokens) == 2)
+
+
+def test_new_event_loop_calls_a_token_function_that_has_failed(secured_url):
+    async def connect():
+        await client._connection().connect()
+
+    tokens = []
+    client = Client(secured_url, token=tokens.pop)
+    with pytest.raises(QueenError, match="cannot get a token"):
+        asyncio.run(connect())
+    tokens.append(make_token(600))
+    asyncio.run(connect())
+
+
 def test_cancelled_token_function_is_retried(secured_url):
     async def get_token():
         if errors:
@@ -233,7 +263,7 @@ def test_previous_token_opens_sessions_while_its_renewal_fails(secured_url, monk
         return tokens.pop()
 
     async def start_renewal(source):
-        source.due_at = 0
+        source.settings.token_due_at = 0
         await asyncio.to_thread(eventually, lambda: source.lock.locked() or source.error)
 
     async def main():
@@ -249,7 +279,7 @@ def test_previous_token_opens_sessions_while_its_renewal_fails(secured_url, monk
             tokens.append(renewed := make_token(599))
             await asyncio.to_thread(eventually, lambda: connection.session.token == renewed)
             if hangs:  # `close` must cancel a renewal that has started without a session.
-                connection.tokens.due_at = 0
+                connection.settings.token_due_at = 0
                 connection.session.abort("lost")
                 await client.members("q", LONG)
                 await start_renewal(connection.tokens)
@@ -284,7 +314,7 @@ def test_token_that_is_accepted_after_a_rejection_survives_a_failed_renewal(secu
             connection = client._connection()
             connection.http.rejected_token = tokens[0]
             await client.ephemeral.push("q", 1, timeout=LONG)
-            connection.tokens.due_at = 0
+            connection.settings.token_due_at = 0
             await connection.tokens.refresh()
             await client.ephemeral.push("q", 2, timeout=LONG)
 

@@ -19,7 +19,8 @@ use super::signals::Signals;
 use super::{CliError, CliResult, output};
 use queen_config::{Config, DatabaseChoice};
 use queen_postgres::{
-    ClientTools, ConnectOptions, EmbeddedError, EmbeddedPostgres, address_in, lacks_cluster,
+    ClientTools, ConnectOptions, EmbeddedError, EmbeddedPostgres, address_in, hide_quoted,
+    lacks_cluster,
 };
 use queen_server::startup::{connect_options, embedded_config};
 
@@ -259,7 +260,7 @@ impl Database {
         let arguments = ["--no-psqlrc", "--tuples-only", "--command", command];
         let (output, writer) = io::pipe()?;
         let psql = Tool::spawn(self.command(tools, "psql", &arguments).stdout(writer))?;
-        psql.wait(&self.signals, || ())?;
+        psql.wait(&self.signals, || ()).map_err(|error| failed(hide_quoted(&error.to_string())))?;
         Ok(io::read_to_string(output)?.trim().to_owned())
     }
 

@@ -276,6 +276,11 @@ fn login_error_text(err: &Error) -> String {
     if !err.code().is_some_and(|state| has_names(state.code())) {
         return text;
     }
+    hide_quoted(&text)
+}
+
+/// Replaces each quoted name in an error, because a mistyped `DATABASE_URL` can put its password there.
+pub fn hide_quoted(text: &str) -> String {
     // Translated messages use other quotation marks.
     let unquoted = text.split(['"', '«', '»', '„', '“', '”']).step_by(2);
     Vec::from_iter(unquoted).join("\"...\"")

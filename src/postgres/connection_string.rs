@@ -33,6 +33,11 @@ pub(crate) fn parse(text: &str) -> Result<Parameters, &'static str> {
     if parameters.iter().any(|entry| entry.value.contains('\0')) {
         return Err("has a NUL character");
     }
+    // Errors show some values, such as the path of a certificate.
+    let mut others = parameters.iter().filter(|entry| entry.keyword != "password");
+    if others.any(|entry| entry.value.to_lowercase().contains("password=")) {
+        return Err("has `password=` inside another value; check the separator before it");
+    }
     Ok(parameters)
 }
 

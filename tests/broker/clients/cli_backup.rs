@@ -50,10 +50,32 @@ fn variables_of_libpq_do_not_choose_the_database() {
     Shell(vec![("DATABASE_URL", without_name), ("PGDATABASE", other_name.clone())]).run(&[(
         &format!("restore {file}"),
         1,
-        "database \"queen\" does not exist",
+        "database \"...\" does not exist",
     )]);
     let schema = "SELECT FROM pg_namespace WHERE nspname = 'queen'";
     assert!(other.client().query(schema, &[]).unwrap().is_empty());
+}
+
+#[test]
+fn errors_do_not_quote_the_password_of_a_mistyped_url() {
+    let scratch = DataDir::empty();
+    let file = dump_in(scratch.root());
+    let database = Database::create();
+    let (name, port) = (database.name(), database.port());
+    for (url, code) in [
+        (format!("postgres://queen;s3cret@127.0.0.1:{port}/{name}"), 1),
+        (format!("postgres://queen@127.0.0.1:{port}/{name}:s3cret"), 1),
+        ("postgres:///db?host=/nowhere/queen:s3cret".to_owned(), 1),
+        (format!("postgres://queen@127.0.0.1:{port}/{name}&password=s3cret"), 78),
+        ("postgres://db.example/db?sslrootcert=/ca.pem;password=s3cret".to_owned(), 78),
+        ("host=127.0.0.1;user=queen;Password=s3cret".to_owned(), 78),
+    ] {
+        let shell = Shell(vec![("DATABASE_URL", url)]);
+        for command in [format!("backup {file}.2"), format!("restore {file}")] {
+            let output = shell.run(&[(&command, code, "")]);
+            assert!(!output.contains("s3cret"), "{output}");
+        }
+    }
 }
 
 #[test]

@@ -27,10 +27,10 @@ pub struct RawJson<T = Bytes>(pub T);
 
 impl<T: AsRef<[u8]>> Serialize for RawJson<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let json = str::from_utf8(self.0.as_ref().trim_ascii()).ok();
+        let json = str::from_utf8(self.0.as_ref()).ok();
         let json = json.filter(|json| serde_json::from_str::<IgnoredAny>(json).is_ok());
         let mut raw = serializer.serialize_struct(RESERVED_KEY, 1)?;
-        raw.serialize_field(RESERVED_KEY, json.unwrap_or("null"))?;
+        raw.serialize_field(RESERVED_KEY, json.map_or("null", str::trim_ascii))?;
         raw.end()
     }
 }

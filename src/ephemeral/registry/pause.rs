@@ -3,8 +3,10 @@
 use queen_types::MonoTime;
 
 /// The last pause. Pauses that are less than the idle time apart count as one.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pause {
+    /// The end of the pause before it, which still matters for a period above the idle time.
+    pub(super) previous_end: MonoTime,
     pub(super) start: MonoTime,
     /// The current time if the pause has not ended.
     pub(crate) end: MonoTime,
@@ -14,6 +16,7 @@ impl Pause {
     /// When the idle period of a queue, cursor or message starts. Clients can use nothing during a
     /// pause, so it counts as use, unless `period_ms` had already passed when it began.
     pub(crate) fn idle_since(self, last_use: MonoTime, period_ms: u64) -> MonoTime {
-        if last_use.after_ms(period_ms) <= self.start { last_use } else { last_use.max(self.end) }
+        let since = last_use.max(self.previous_end);
+        if since.after_ms(period_ms) <= self.start { since } else { since.max(self.end) }
     }
 }

@@ -149,6 +149,20 @@ fn queue_in_use_gets_a_whole_idle_time_after_each_of_several_pauses() {
     broker.push("other", "a", large(5 << 20)).unwrap();
 }
 
+/// With a TTL above the idle time, a group that acks is abandoned only after that TTL.
+#[test]
+fn second_pause_does_not_shorten_a_longer_period_after_the_first() {
+    for mut broker in brokers() {
+        broker.configure("q", r#"{"ttlSeconds":3000}"#);
+        broker.take(lease("q", None, "slow"));
+        broker.pause(9 * IDLE_MS);
+        broker.sleep(2 * IDLE_MS);
+        broker.pause(100);
+        broker.stream("a").unwrap_err();
+        assert_eq!(broker.backlog("slow"), Some((10_000, 0)));
+    }
+}
+
 /// The last request of such a worker is older than the idle time.
 #[test]
 fn long_lease_that_ends_in_a_pause_counts_as_use() {

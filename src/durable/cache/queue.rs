@@ -327,7 +327,7 @@ impl CachedPartition {
         self.cursors.iter().map(|(_, state)| state.committed)
     }
 
-    /// The offset after the last expired message that follows a live one, or else 0.
+    /// The offset after the last hole (an expired message behind a live one), or else 0.
     pub(crate) fn holes_end(&self) -> i64 {
         let last = self.expired.as_ref().and_then(|expired| expired.holes.max());
         last.map_or(0, |offset| offset as i64 + 1)

@@ -11,7 +11,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::fs::{Access, AtFlags, CWD, access, accessat};
 use uuid::Uuid;
 
 use super::format::{
@@ -124,8 +124,9 @@ pub(super) fn measure(dir: &Path) -> (u64, u64) {
 
 /// Checks that this process may list `dir` and create files in it.
 pub(super) fn check_access(dir: &Path) -> io::Result<()> {
-    let access = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
-    Ok(accessat(CWD, dir, access, AtFlags::EACCESS)?)
+    let mode = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
+    // Only the first call honours capabilities, but older container runtimes forbid it.
+    Ok(accessat(CWD, dir, mode, AtFlags::EACCESS).or_else(|_| access(dir, mode))?)
 }
 
 /// The directory itself or, if it is known to be missing, the one in which it would be created.

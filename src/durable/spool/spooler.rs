@@ -99,7 +99,7 @@ pub(crate) struct Spooler {
     unopened_size: (u64, u64),
     partitions: Arc<SpooledPartitions>,
     /// Why the last attempt to open the spool, or to read its next entries, has failed.
-    fault: Option<String>,
+    failure: Option<String>,
     /// Suppresses repeated log lines.
     last_error: Option<String>,
 }
@@ -117,7 +117,7 @@ impl Spooler {
             cipher,
             spool: None,
             partitions,
-            fault: None,
+            failure: None,
             last_error: None,
         }
     }
@@ -137,7 +137,7 @@ impl Spooler {
     fn recover_within(&mut self, lock_timeout: Duration) {
         if matches!(self.config.dir.try_exists(), Ok(false)) {
             self.unopened_size = (0, 0);
-            self.fault = None;
+            self.failure = None;
             self.partitions.set_loading(false);
             return;
         }
@@ -199,12 +199,12 @@ impl Spooler {
         let dir = &self.config.dir;
         // Only opening the spool creates its directory.
         let dir = if self.spool.is_some() { dir } else { nearest_existing(dir) };
-        let fault = self.fault.clone().or_else(|| self.config.access_fault(dir));
+        let fault = self.failure.clone().or_else(|| self.config.access_fault(dir));
         fault.or_else(|| self.spool.as_ref()?.damage())
     }
 
     pub(crate) fn record_fault<T>(&mut self, result: &Result<T, SpoolError>) {
-        self.fault = result.as_ref().err().map(|error| self.config.describe(error));
+        self.failure = result.as_ref().err().map(|error| self.config.describe(error));
     }
 
     /// Sets the replay position that the database returned for the last step, and drops the entries

@@ -46,5 +46,17 @@ fn check_encoding(response: Response<'_>) -> Reply {
         response.write(STYLE, &mut http);
         assert!(http.starts_with(b"HTTP/1.1 "), "{http:?}");
     }
-    response.into_reply()
+    into_reply(response)
+}
+
+/// Returns the shard's reply, from which `response` was made.
+pub(crate) fn into_reply(response: Response<'_>) -> Reply {
+    match response {
+        Response::Pushed(pushed) => Reply::Pushed(pushed),
+        Response::Popped(popped) => Reply::Popped(popped),
+        Response::Acked(_, outcomes) => Reply::Acked(outcomes),
+        Response::Admin(admin) => admin.1,
+        Response::Rejected(err) => Reply::Rejected(err),
+        Response::Gone => Reply::Gone,
+    }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use queen_channel as channel;
+use queen_ephemeral::api::Response;
 use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen_ephemeral::routing;
 use queen_ephemeral::shard::{Effect, Shard};
@@ -233,13 +234,13 @@ fn full_channel_does_not_affect_unrelated_queues() {
     for _ in 0..2 {
         assert!(matches!(serve(remote_push()), Submission::Brief));
     }
-    let full = serve(remote_push()).reply();
-    assert!(matches!(full, Some(Reply::Rejected(RequestError::Overloaded { .. }))), "{full:?}");
+    let full = serve(remote_push()).ready();
+    assert!(matches!(full, Some(Response::Rejected(RequestError::Overloaded { .. }))), "{full:?}");
     assert!(matches!(
-        serve(push(&local, DEFAULT_PARTITION, "1")).reply(),
-        Some(Reply::Pushed(Pushed { count: 1, .. }))
+        serve(push(&local, DEFAULT_PARTITION, "1")).ready(),
+        Some(Response::Pushed(Pushed { count: 1, .. }))
     ));
     let reset = serve(Command::Reset(QueueName::new(local.as_str()).expect("valid name")));
-    let reset = reset.reply();
-    assert!(matches!(reset, Some(Reply::Reset { dropped: 1 })), "{reset:?}");
+    let Some(Response::Admin(reset)) = reset.ready() else { panic!("the reset was not executed") };
+    assert!(matches!(reset.1, Reply::Reset { dropped: 1 }), "{reset:?}");
 }

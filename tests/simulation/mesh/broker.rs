@@ -10,7 +10,7 @@ use queen_types::{GroupName, PartitionName, QueueName, RequestError, RequestId, 
 
 use super::cores::{Mesh, MeshConfig};
 use super::hops::{TENANT, config};
-use crate::requests::next_reply;
+use crate::requests::{into_reply, next_reply};
 
 pub(super) const IDLE_MS: u64 = 300_000;
 
@@ -113,7 +113,10 @@ impl Broker {
         let core = self.requests as usize % self.mesh.len();
         let id =
             RequestId { core: core as u16, connection: 0, request: self.requests, generation: 0 };
-        let reply = self.mesh.cores[core].command(self.mesh.now, id, self.tenant, command).reply();
+        let reply = self.mesh.cores[core]
+            .command(self.mesh.now, id, self.tenant, command)
+            .ready()
+            .map(into_reply);
         self.replies.extend(reply.map(|reply| (id.request, reply)));
         id
     }

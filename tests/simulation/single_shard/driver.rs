@@ -19,7 +19,7 @@ use super::model::{Config, Model, Waiter};
 use super::replies::Consumer;
 use super::settlement::AckTarget;
 use crate::ensure;
-use crate::requests::{DeferredReply, next_reply, submit};
+use crate::requests::{DeferredReply, into_reply, next_reply, submit};
 use crate::shortage::OverheadShortage;
 use queen_messaging::SharedMessaging;
 
@@ -223,7 +223,8 @@ impl Simulation {
             group: group.map(|group| GroupName::new(group).expect("a name")),
         };
         let request_id = self.request_id();
-        let reply = self.core.command(self.now, request_id, tenant, command).reply();
+        let reply =
+            self.core.command(self.now, request_id, tenant, command).ready().map(into_reply);
         self.collect_replies();
         match reply {
             Some(Reply::Depth(depth)) => Ok(*depth),

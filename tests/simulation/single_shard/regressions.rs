@@ -13,6 +13,7 @@ use queen_ephemeral::types::{
 use queen_server::ShardCore;
 use queen_types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId};
 
+use crate::requests::into_reply;
 use queen_messaging::SharedMessaging;
 
 const INCARNATION: Incarnation = Incarnation(7);
@@ -66,7 +67,7 @@ impl Core {
 
     fn command(&mut self, command: Command<'_>) -> Option<Reply> {
         let request_id = self.request_id();
-        self.core.command(self.now, request_id, TenantId::DEFAULT, command).reply()
+        self.core.command(self.now, request_id, TenantId::DEFAULT, command).ready().map(into_reply)
     }
 
     fn sleep(&mut self, ms: u64) {

@@ -11,7 +11,7 @@ use queen_types::{GroupName, MonoTime, PartitionName, QueueName, RequestError, R
 
 use crate::mesh::cores::{Mesh, MeshConfig};
 use crate::mesh::hops::{TENANT, config};
-use crate::requests::next_reply;
+use crate::requests::{into_reply, next_reply};
 
 pub(super) const QUEUE: &str = "q0";
 const START_MS: u64 = 1_000;
@@ -204,7 +204,7 @@ impl Script {
         let request_id =
             RequestId { core: core as u16, connection: 0, request: self.requests, generation: 0 };
         let reply = self.event(core, |mesh| {
-            mesh.cores[core].command(mesh.now, request_id, TENANT, command).reply()
+            mesh.cores[core].command(mesh.now, request_id, TENANT, command).ready().map(into_reply)
         });
         self.unanswered -= usize::from(reply.is_some());
         if self.settles {

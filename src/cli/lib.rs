@@ -4,6 +4,7 @@
 
 mod activity;
 mod admin;
+mod allocator;
 mod args;
 mod backup;
 mod backup_tools;
@@ -137,6 +138,7 @@ fn serve() -> CliResult {
     }
     let mut config = load_config(env::args_os())?;
     config.fit_open_files(config::raise_open_files_limit());
+    allocator::fit_to(config.memory.bytes);
     Ok(startup::serve(&config)?)
 }
 

@@ -44,7 +44,7 @@ const CLI_LAYERS: &[&str] = &[
     "activity",
     "bridge client listing",
     "output",
-    "args backup_tools json signals",
+    "allocator args backup_tools json signals",
     "token_file",
     "CliError CliResult with_host",
 ];

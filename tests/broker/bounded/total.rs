@@ -1,6 +1,7 @@
 //! A broker stays within `QUEEN_MEMORY_BYTES`. `tests/memory_limit.py` checks the same in a control
 //! group, with embedded PostgreSQL.
 
+use crate::support::eventually;
 use crate::tenant::*;
 
 #[test]
@@ -21,4 +22,22 @@ fn large_pushes_and_reads_fit_a_small_total() {
     let growth = fixture.broker.peak_resident_bytes() - before;
     assert!(growth < 64 * MIB as u64, "{growth}");
     fixture.broker.wait_for_log("memory: total=256MiB");
+}
+
+#[test]
+fn small_total_keeps_no_freed_memory() {
+    let broker = BrokerBuilder::any()
+        .set("QUEEN_MEMORY_BYTES", "1GiB")
+        // Longer than the test, which thus does not have to measure how soon the memory is returned.
+        .set("_RJEM_MALLOC_CONF", "dirty_decay_ms:3600000")
+        .start();
+    let queue = broker.queue("burst");
+    let payloads = [json!("x".repeat(MIB))];
+    (0..15).for_each(|_| queue.push(&payloads));
+    let full_bytes = broker.resident_bytes();
+
+    queue.reset();
+    eventually("the payloads' memory is returned", || {
+        broker.resident_bytes() < full_bytes - 8 * MIB as u64
+    });
 }

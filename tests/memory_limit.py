@@ -10,6 +10,7 @@ import asyncio
 import collections
 import contextlib
 import functools
+import itertools
 import json
 import os
 import re
@@ -55,8 +56,9 @@ class ControlGroup:
     def table(self, name):
         return {key: int(value) for key, value in map(str.split, (self.path / name).read_text().splitlines())}
 
-    def kills(self):
-        return self.table("memory.oom_control" if self.is_v1 else "memory.events")["oom_kill"]
+    def check_kills(self):
+        kills = self.table("memory.oom_control" if self.is_v1 else "memory.events")["oom_kill"]
+        assert kills == 0, "the kernel killed a process"
 
     def usage(self):
         """Returns the bytes of the processes and of their socket buffers."""
@@ -211,9 +213,12 @@ def loads(clients, body_bytes):
     def messaging():
         """Fills the three parts of QUEEN_MESSAGING_MAX_BYTES. The subscribers give no credit."""
         payload = json.dumps(text(12_000)).encode()
+        # It takes many services to fill the part for calls, and none can be created once the workers
+        # have filled theirs. So the first sessions create them all, in case the others connect late.
+        services = itertools.cycle(f"service-{n}" for n in range(24))
 
         def frames(n):
-            data = [frame(CALL, f"service-{n}", payload, WAIT) + frame(PUBLISH, f"log-{n}", payload) for _ in range(4)]
+            data = [frame(CALL, next(services), payload, WAIT) + frame(PUBLISH, f"log-{n}", payload) for _ in range(4)]
             workers = ({"op": "serve", "id": next(ids), "queue": text(16), "slots": 1} for _ in range(10))
             return b"".join(data) + control(*workers) + subscribe((text(16) for _ in range(40)), 0)
 
@@ -239,15 +244,16 @@ def resident_bytes(pid):
     return int(status.partition("RssAnon:")[2].partition("kB")[0] or 0) * 1024
 
 
-def wait_for_full_budgets(port):
+def wait_for_full_budgets(group, port):
     deadline = time.monotonic() + 120
     fills, full = {}, set()
     while not (
         full & {"ephemeral_payloads", "ephemeral_overhead"} and full >= {"workers_and_subscribers", "waiting_calls"}
     ):
+        group.check_kills()
         assert time.monotonic() < deadline, f"the budgets did not fill up: {fills}"
         time.sleep(0.5)
-        with contextlib.suppress(OSError), urlopen(f"http://127.0.0.1:{port}/metrics/prometheus", timeout=10) as page:
+        with contextlib.suppress(OSError), urlopen(f"http://127.0.0.1:{port}/metrics/prometheus", timeout=60) as page:
             fills = dict(re.findall(r'queen_budget_fill_ratio{budget="(\w+)"} (\S+)', page.read().decode()))
             full = {budget for budget, fill in fills.items() if float(fill) >= 0.9}
 
@@ -259,7 +265,7 @@ async def overload(group, pid, port, body_bytes, seconds, names):
         tasks = []
         if name == "all":
             tasks += map(asyncio.create_task, available["ephemeral"]() + available["messaging"]())
-            await asyncio.to_thread(wait_for_full_budgets, port)
+            await asyncio.to_thread(wait_for_full_budgets, group, port)
         tasks += [asyncio.create_task(client) for client in available[name]()]
         peaks = (0, 0, 0)
         deadline = time.monotonic() + seconds
@@ -274,14 +280,15 @@ async def overload(group, pid, port, body_bytes, seconds, names):
             f"{name}: {total} MiB (broker {broker}), and {sockets} MiB of sockets; {dict(clients.outcomes)}", flush=True
         )
         clients.outcomes.clear()
-        assert group.kills() == 0, "the kernel killed a process"
+        group.check_kills()
     task = asyncio.create_task(clients.repeat(durable_push("afterwards", 100)))
     deadline = time.monotonic() + 60
     while not clients.outcomes[201]:
+        group.check_kills()
         assert time.monotonic() < deadline, f"the broker did not recover: {clients.outcomes}"
         await asyncio.sleep(0.1)
     task.cancel()
-    assert group.kills() == 0, "the kernel killed a process"
+    group.check_kills()
 
 
 def main(program, limit_mib, seconds=10, *names):

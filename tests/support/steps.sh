@@ -126,7 +126,9 @@ record_failure() {
   if ! details=$(grep -aE '^(failed test|rerun with): ' "$3"); then
     # These formats are those of Rust's test harness and of pytest.
     details=$(
-      sed -En 's/^(test ([^ ]+) \.\.\. FAILED|FAILED ([^ ]+::[^ ]+).*)$/failed test: \2\3/p' "$3" | sort -u
+      sed -En 's/^(test ([^ ]+) \.\.\. FAILED|FAILED ([^ ]+::[^ ]+).*)$/failed test: \2\3/p' "$3" | sort -u | grep . ||
+        # Other programs end with their error, and CI may keep only the end of the log.
+        tail -n 5 "$3" | cut -c 1-500
       echo "rerun with: $2"
     )
   fi

@@ -213,8 +213,8 @@ def loads(clients, body_bytes):
     def messaging():
         """Fills the three parts of QUEEN_MESSAGING_MAX_BYTES. The subscribers give no credit."""
         payload = json.dumps(text(12_000)).encode()
-        # It takes many services to fill the part for calls, and none can be created once the workers
-        # have filled theirs. So the first sessions create them all, in case the others connect late.
+        # Filling the budget for calls takes many services, and none can be created once the budget for
+        # workers is full. The sessions therefore share all services, in case some connect late.
         services = itertools.cycle(f"service-{n}" for n in range(24))
 
         def frames(n):

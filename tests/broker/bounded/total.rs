@@ -25,7 +25,7 @@ fn large_pushes_and_reads_fit_a_small_total() {
 }
 
 #[test]
-fn small_total_keeps_no_freed_memory() {
+fn small_total_returns_freed_memory_soon() {
     let broker = BrokerBuilder::any()
         .set("QUEEN_MEMORY_BYTES", "1GiB")
         // Longer than the test, which thus does not have to measure how soon the memory is returned.

@@ -57,7 +57,10 @@ class LoopThread:
             return True
         try:
             future.exception(min(max(timeout, 0) + REPORT_DELAY_S, threading.TIMEOUT_MAX))
-        except concurrent.futures.TimeoutError:
+        except concurrent.futures.TimeoutError as error:
+            # Since Python 3.11, this also catches a signal handler's TimeoutError, which has a deeper traceback.
+            if error.__traceback__.tb_next.tb_next:
+                raise
             return False
         except concurrent.futures.CancelledError:
             raise QueenError(*CLOSED.args) from None

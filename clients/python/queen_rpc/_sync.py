@@ -213,7 +213,8 @@ class SyncClient:
         # The threads that were reading them do not exist in this process.
         for name in {feed._name for feed in self._feeds}:
             log.warning("%r is not followed after a fork; subscribe again, or use listen", name)
-        self._feeds.clear()
+        while self._feeds:
+            self._feeds.pop()._late_reads.clear()  # They end only in the parent.
         for listener in self._listeners:
             listener._start(None)
 
@@ -314,10 +315,10 @@ class Feed:
                 future, is_late = self._loop.submit(read()), False
             try:
                 if not self._loop.wait(future, time_left()):
-                    self._late_reads.append(future)
                     raise asyncio.TimeoutError
-            except KeyboardInterrupt:
-                future.cancel()
+            except BaseException:  # Includes the exceptions of signal handlers and of `gevent.Timeout`.
+                if not future.cancelled():
+                    self._late_reads.append(future)
                 raise
             if not (is_late and isinstance(future.exception(), asyncio.TimeoutError)):
                 return future.result()

@@ -6,11 +6,12 @@ import os
 import queue
 import runpy
 import signal
+import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -190,6 +191,69 @@ def test_timeout_of_zero_returns_what_has_arrived(client):
     assert poll(watch).members == client.members("news", LONG)
 
 
+@contextmanager
+def interrupted_by(error):
+    """Expects a signal handler to raise the error, while the main thread waits for the client's thread."""
+
+    def interrupt(_number, frame):
+        if frame.f_code is threading.Condition.wait.__code__ and frame.f_back.f_code is Future.exception.__code__:
+            signal.setitimer(signal.ITIMER_REAL, LONG)
+            signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the wait has ignored the error"))
+            raise error
+
+    signal.signal(signal.SIGALRM, interrupt)
+    signal.setitimer(signal.ITIMER_REAL, 0.02, 0.02)
+    try:
+        with pytest.raises(error):
+            yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, SystemExit, ValueError, TimeoutError])
+@pytest.mark.parametrize("timeout", [None, LONG])
+def test_interrupted_read_loses_and_repeats_nothing(client, error, timeout):
+    news, watch = client.subscribe("news"), client.watch_members("chat")
+    assert watch.next(LONG).members == []
+    for feed in news, news, watch, watch:
+        with interrupted_by(error):
+            feed.next(timeout)
+    for number in range(3):
+        client.publish("news", number, timeout=LONG)
+        client.subscribe("chat", label=number)
+    assert [(news.next(LONG), watch.next(LONG).member.label) for _ in range(3)] == [(0, 0), (1, 1), (2, 2)]
+    with pytest.raises(TimeoutError):
+        news.next(0)
+
+
+def test_gap_that_an_interrupted_read_has_taken_is_raised_once(client):
+    news = client.subscribe("news")
+    with interrupted_by(ValueError):
+        news.next()
+    client._loop.loop.call_soon_threadsafe(news._source._add, sys.modules["queen_rpc._members"].MISSING)
+    client.publish("news", 1, timeout=LONG)
+    with pytest.raises(GapError):
+        news.next(LONG)
+    assert news.next(LONG) == 1
+
+
+def test_read_that_gevent_interrupts_loses_nothing(queen_url):
+    program = """
+from gevent import Timeout, monkey
+monkey.patch_all()
+import queen_rpc, sys
+
+client = queen_rpc.SyncClient(sys.argv[1])
+news = client.subscribe("news")
+with Timeout(0.05, False):
+    news.next()
+for number in range(3):
+    client.publish("news", number, timeout=60)
+assert news.next() == 0
+"""
+    subprocess.run([sys.executable, "-c", program, queen_url], check=True, timeout=LONG)
+
+
 def test_failure_of_a_listener_counts_as_a_gap(client):
     events = queue.Queue()
     listener = client.listen("news", lambda n: events.put(1 / n), on_gap=lambda: events.put("gap"))
@@ -230,6 +294,8 @@ def test_inherited_subscription_fails_loudly_and_stays_in_the_parent(client, cap
             inherited.close()
 
     subscription = client.subscribe("news")
+    with interrupted_by(ValueError):  # The child must not wait for this read.
+        next(subscription)
     service = client.serve("pid", lambda _: os.getpid(), concurrency=64)
     process = multiprocessing.get_context("fork").Process(target=child, daemon=True)
     process.start()

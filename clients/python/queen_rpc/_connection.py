@@ -16,7 +16,7 @@ from ._http import Http
 from ._isolation import Isolation
 from ._protocol import QueenError, fail, is_user_limit, log
 from ._session import Session
-from ._timers import Backoff, wait_while
+from ._timers import Backoff, wait_while, with_timeout
 from ._tokens import TokenSource
 from ._transport import release_descriptor
 
@@ -182,7 +182,7 @@ class Connection:
         self.sessions = [old for old in self.sessions if not old.is_closed] + [session]
         started = monotonic()
         try:
-            await asyncio.wait_for(session.open(self.settings), timeout)
+            await with_timeout(session.open(self.settings), timeout)
             if session.is_retired:
                 raise ConnectionError("the broker is stopping")
         except Exception as error:  # Includes UnicodeError for an invalid host name.

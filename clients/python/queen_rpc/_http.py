@@ -7,7 +7,7 @@ from time import monotonic
 from urllib.parse import quote, urlencode
 
 from ._protocol import QueenError, clamp, decode, encode
-from ._timers import backoff_s
+from ._timers import backoff_s, with_timeout
 
 API = "/api/v1"
 TIMEOUT_S = 10.0
@@ -127,15 +127,25 @@ class Http:
             self.writes.discard(request)
 
     async def attempt_in_slot(self, request, deadline):
-        wait = deadline - RETRY_TIME_MIN_S - monotonic() if self.slots.locked() else None
+        has_slot = False  # A cancellation can discard the result of `with_timeout`.
+
+        async def take_slot():
+            nonlocal has_slot
+            has_slot = await self.slots.acquire()
+
         try:
-            await asyncio.wait_for(self.slots.acquire(), wait)
-        except asyncio.TimeoutError:
-            raise QueenError("unavailable", f"not sent, because {REQUESTS_MAX} requests are in progress") from None
-        try:
+            if self.slots.locked():
+                with suppress(asyncio.TimeoutError):
+                    await with_timeout(take_slot(), deadline - RETRY_TIME_MIN_S - monotonic())
+            else:
+                # With a task, all requests of a burst would find a slot free, and then wait without a deadline.
+                await take_slot()
+            if not has_slot:
+                raise QueenError("unavailable", f"not sent, because {REQUESTS_MAX} requests are in progress")
             return await self.attempt(request, deadline)
         finally:
-            self.slots.release()
+            if has_slot:
+                self.slots.release()
 
     async def attempt(self, request, deadline=inf):
         """Sends the request once, or again at once if a rejected token can be replaced."""
@@ -168,7 +178,7 @@ class Http:
         tokens = self.connection.tokens
         if tokens and self.settings.token in (None, self.rejected_token):
             with suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(asyncio.shield(tokens.refresh()), clamp(deadline - monotonic()))
+                await with_timeout(asyncio.shield(tokens.refresh()), clamp(deadline - monotonic()))
             if tokens.error:
                 raise QueenError(*tokens.error.args)
         return self.settings.token

@@ -20,7 +20,7 @@ from ._protocol import GapError, QueenError, log
 from ._queues import DurableQueues, EphemeralQueues, KeyValueStore, Object
 from ._signals import stop_signals
 from ._streams import STREAM_TIMEOUT_S
-from ._timers import BACKOFF_MAX_S
+from ._timers import BACKOFF_MAX_S, with_timeout
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
@@ -304,8 +304,7 @@ class Feed:
             # A watch that is polled would never get its list if each timeout cancelled the request for it.
             if timeout is None or (isinstance(self._source, queen_rpc.MemberWatch) and self._source._is_stale):
                 return await next_item(self._source)
-            # With a timeout of 0, `wait_for` would cancel the read before it starts.
-            return await asyncio.wait_for(next_item(self._source), max(timeout, 1e-6))
+            return await with_timeout(next_item(self._source), timeout)
 
         time_left = countdown(timeout)
         while True:

@@ -61,3 +61,21 @@ class DeadlineTimer:
 async def wait_while(condition, deadline):
     while condition() and monotonic() < deadline:
         await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def with_timeout(awaitable, timeout):
+    """Replaces `asyncio.wait_for`, which before Python 3.12 ignores a cancellation if its awaitable has just ended.
+
+    A timeout never discards a result, and even one of 0 lets the awaitable start. A cancellation can discard it.
+    """
+    task = asyncio.ensure_future(awaitable)
+    try:
+        await asyncio.wait([task], timeout=timeout)
+    except asyncio.CancelledError:
+        task.cancel()
+        raise
+    if task.cancel():
+        await asyncio.wait([task])
+        if task.cancelled():
+            raise asyncio.TimeoutError
+    return task.result()

@@ -16,6 +16,7 @@ from time import time
 import orjson
 
 from ._protocol import QueenError, log
+from ._timers import with_timeout
 
 FUNCTION_TIMEOUT_S = 10
 RETRY_DELAY_MIN_S = 1
@@ -90,9 +91,7 @@ class TokenSource:
                 return
             self.attempts += 1
             try:
-                # `gather` returns the function's own CancelledError, which would otherwise close the client.
-                calling = asyncio.gather(call_without_blocking(self.settings.get_token), return_exceptions=True)
-                (token,) = await asyncio.wait_for(calling, FUNCTION_TIMEOUT_S)
+                (token,) = await with_timeout(self.call_function(), FUNCTION_TIMEOUT_S)
                 if isinstance(token, BaseException):
                     raise token if isinstance(token, Exception) else RuntimeError(repr(token))
                 if not (token and isinstance(token, str)):
@@ -102,6 +101,10 @@ class TokenSource:
             except Exception as error:
                 self.retry_at = time() + self.retry_delay_s()
                 self.error = QueenError("unavailable", f"cannot get a token: {error!r}")
+
+    async def call_function(self):
+        # `gather` returns the function's own CancelledError, which would otherwise close the client.
+        return await asyncio.gather(call_without_blocking(self.settings.get_token), return_exceptions=True)
 
     async def keep_fresh(self):
         while True:

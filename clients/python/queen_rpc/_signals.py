@@ -2,6 +2,7 @@
 
 import os
 import signal
+import threading
 from contextlib import contextmanager, suppress
 from math import inf
 from time import monotonic
@@ -77,6 +78,24 @@ class StopSignals:
         self.__init__()
 
 
+class SigtermBlock(threading.local):
+    """Blocks SIGTERM during a fork, because the inherited handler would take it before `reset_after_fork`."""
+
+    is_ours = False  # False if the application has blocked the signal, or if a host such as uWSGI skips `start`.
+
+    def start(self):
+        if stop_signals.previous_handlers:
+            self.is_ours = signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+    def end(self):
+        if self.is_ours:
+            self.is_ours = False
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
 stop_signals = StopSignals()
 if hasattr(os, "register_at_fork"):
+    block = SigtermBlock()
+    # The child runs its hooks in this order.
     os.register_at_fork(after_in_child=stop_signals.reset_after_fork)
+    os.register_at_fork(before=block.start, after_in_parent=block.end, after_in_child=block.end)

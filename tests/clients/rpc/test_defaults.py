@@ -119,6 +119,63 @@ queen_rpc.SyncClient().run()
     subprocess.run([sys.executable, "-c", program], env=environment(queen_url), check=True, timeout=LONG)
 
 
+FORKS = """
+import asyncio, ctypes, os, signal, subprocess, sys
+
+def is_blocked():
+    return signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, [])
+
+def on_fork():
+    if is_terminated:
+        os.kill(os.getpid(), signal.SIGTERM)
+    blocked_in_hook.append(is_blocked())
+
+is_terminated, blocked_in_hook = False, []
+os.register_at_fork(after_in_child=on_fork)  # This runs before the library's hooks.
+import queen_rpc
+
+def exit_code(function, fork=os.fork):
+    if not (pid := fork()):
+        os._exit(function())
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+def fork_like_uwsgi():
+    if sys.version_info >= (3, 13):  # Python itself then aborts without the hooks before the fork.
+        return os.fork()
+    if not (pid := ctypes.pythonapi.fork()):
+        ctypes.pythonapi.PyOS_AfterFork_Child()
+    return pid
+
+def check_forks():
+    global is_terminated
+    is_terminated = True
+    assert exit_code(lambda: 0) == -signal.SIGTERM
+    is_terminated = False
+    assert not exit_code(is_blocked) and not exit_code(is_blocked, fork_like_uwsgi) and not is_blocked()
+    for hook in None, os.getpid:  # Only the second makes `subprocess` run the hooks.
+        assert subprocess.run(["sh", "-c", "kill $$"], preexec_fn=hook).returncode == -signal.SIGTERM
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    assert exit_code(is_blocked, fork_like_uwsgi) and exit_code(is_blocked) and is_blocked()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+async def main():
+    async with queen_rpc.Client() as client:
+        running = asyncio.create_task(client.run())
+        await asyncio.sleep(0)
+        check_forks()
+        await asyncio.to_thread(check_forks)
+    await running
+
+signal.signal(signal.SIGTERM, signal.SIG_DFL)
+asyncio.run(main())
+assert not exit_code(lambda: blocked_in_hook[0])
+"""
+
+
+def test_child_that_is_forked_during_run_ends_at_an_early_sigterm():
+    subprocess.run([sys.executable, "-Wignore", "-c", FORKS], check=True, timeout=LONG)
+
+
 def environment(url):
     return os.environ | {"QUEEN_URL": url}
 

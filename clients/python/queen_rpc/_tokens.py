@@ -82,6 +82,7 @@ class TokenSource:
         return max(self.settings.token_due_at, self.retry_at)
 
     def is_due(self):
+        self.forget_outdated_error()
         return time() >= self.due_at()
 
     async def refresh(self):
@@ -101,6 +102,12 @@ class TokenSource:
             except Exception as error:
                 self.retry_at = time() + self.retry_delay_s()
                 self.error = QueenError("unavailable", f"cannot get a token: {error!r}")
+                self.forget_outdated_error()
+
+    def forget_outdated_error(self):
+        # A loop without an error keeps its attempts, or two loops would reset each other's backoff.
+        if self.error and time() < self.settings.token_due_at:  # Another loop has renewed the token.
+            self.error, self.attempts, self.retry_at = None, 0, 0
 
     async def call_function(self):
         # `gather` returns the function's own CancelledError, which would otherwise close the client.
@@ -119,6 +126,7 @@ class TokenSource:
 
     def on_rejected(self):
         """A token that has been accepted before is replaced at once, and a new one after a delay."""
+        self.forget_outdated_error()
         self.settings.token_due_at = min(self.settings.token_due_at, time() + self.retry_delay_s())
 
     def retry_delay_s(self):

@@ -20,6 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NewType
 from unittest.mock import patch
 
@@ -28,6 +29,7 @@ import pydantic
 import pydantic.v1
 import pytest
 from queen_rpc import Client, QueenError, SyncClient
+from queen_rpc._tokens import TokenSource
 from test_sync_client import LONG, eventually, fixtures
 from typing_extensions import TypeAliasType
 
@@ -296,6 +298,36 @@ def test_new_event_loop_calls_a_token_function_that_has_failed(secured_url):
         asyncio.run(connect())
     tokens.append(make_token(600))
     asyncio.run(connect())
+
+
+@pytest.mark.parametrize("operation", ["publish", "push"])
+def test_event_loop_forgets_its_error_once_another_has_renewed_the_token(secured_url, monkeypatch, operation):
+    monkeypatch.setattr("queen_rpc._tokens.TokenSource.retry_delay_s", lambda it: it.attempts * 10 * LONG)
+    monkeypatch.setattr("queen_rpc._tokens.CHECK_INTERVAL_S", 10 * LONG)
+
+    async def refresh():
+        await client._connection().tokens.refresh()
+        return client._connection().tokens.error
+
+    tokens = []
+    client = Client(secured_url, token=tokens.pop)
+    with contextlib.closing(asyncio.new_event_loop()) as first:
+        assert first.run_until_complete(refresh())
+        tokens += make_token(600), make_token(600) + "x"
+        assert not asyncio.run(refresh())
+        send = client.publish if operation == "publish" else client.ephemeral.push
+        first.run_until_complete(send("q", 1, timeout=LONG))
+        first.run_until_complete(client.close())
+
+
+def test_event_loops_keep_their_backoff_while_new_tokens_are_rejected():
+    settings = SimpleNamespace(get_token=lambda: "rejected", token_due_at=0)
+    sources = [TokenSource(settings, lambda _: None) for _ in range(2)]
+    for source in sources * 4:
+        settings.token_due_at = 0
+        asyncio.run(source.refresh())
+        source.on_rejected()
+    assert all(not source.is_due() and source.retry_delay_s() >= 4 for source in sources)
 
 
 def test_cancelled_token_function_is_retried(secured_url):

@@ -58,9 +58,8 @@ class LoopThread:
         try:
             future.exception(min(max(timeout, 0) + REPORT_DELAY_S, threading.TIMEOUT_MAX))
         except concurrent.futures.TimeoutError as error:
-            # Since Python 3.11, this also catches a signal handler's TimeoutError, which has a deeper traceback.
-            if error.__traceback__.tb_next.tb_next:
-                raise
+            if error.__traceback__.tb_next.tb_next:  # The future's own timeout has only two frames.
+                raise  # Since Python 3.11, a signal handler's TimeoutError has the same type.
             return False
         except concurrent.futures.CancelledError:
             raise QueenError(*CLOSED.args) from None

@@ -81,21 +81,22 @@ class StopSignals:
 class SigtermBlock(threading.local):
     """Blocks SIGTERM during a fork, because the inherited handler would take it before `reset_after_fork`."""
 
-    is_ours = False  # False if the application has blocked the signal, or if a host such as uWSGI skips `start`.
+    is_ours = False  # Whether `start` has blocked the signal in this thread. uWSGI forks without calling it.
 
     def start(self):
-        if stop_signals.previous_handlers:
-            self.is_ours = signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        if stop_signals.previous_handlers and signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, []):
+            self.is_ours = True
+            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
     def end(self):
         if self.is_ours:
-            self.is_ours = False
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+            self.is_ours = False
 
 
 stop_signals = StopSignals()
 if hasattr(os, "register_at_fork"):
     block = SigtermBlock()
-    # The child runs its hooks in this order.
-    os.register_at_fork(after_in_child=stop_signals.reset_after_fork)
+    # The hooks run in this order. The parent has two, because the exception of a signal handler can abort one.
+    os.register_at_fork(after_in_parent=block.end, after_in_child=stop_signals.reset_after_fork)
     os.register_at_fork(before=block.start, after_in_parent=block.end, after_in_child=block.end)

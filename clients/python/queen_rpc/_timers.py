@@ -73,6 +73,7 @@ async def with_timeout(awaitable, timeout):
         await asyncio.wait([task], timeout=timeout)
     except asyncio.CancelledError:
         task.cancel()
+        await asyncio.wait([task])
         raise
     if task.cancel():
         await asyncio.wait([task])

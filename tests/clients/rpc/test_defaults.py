@@ -178,6 +178,27 @@ def test_child_that_is_forked_during_run_ends_at_an_early_sigterm():
     subprocess.run([sys.executable, "-Wignore", "-c", FORKS], check=True, timeout=LONG)
 
 
+def test_signal_handler_that_raises_after_a_fork_leaves_sigterm_unblocked():
+    program = """
+import asyncio, ctypes, functools, os, signal
+
+# This hook runs no Python code, so the handler raises in the library's.
+os.register_at_fork(after_in_parent=functools.partial(ctypes.CDLL(None)["raise"], signal.SIGALRM))
+signal.signal(signal.SIGALRM, signal.default_int_handler)
+import queen_rpc
+
+async def main():
+    running = asyncio.create_task(queen_rpc.Client().run())
+    await asyncio.sleep(0)
+    if not os.fork():
+        os._exit(0)
+    assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [])
+
+asyncio.run(main())
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=LONG)
+
+
 def environment(url):
     return os.environ | {"QUEEN_URL": url}
 
@@ -328,6 +349,25 @@ def test_event_loops_keep_their_backoff_while_new_tokens_are_rejected():
         asyncio.run(source.refresh())
         source.on_rejected()
     assert all(not source.is_due() and source.retry_delay_s() >= 4 for source in sources)
+
+
+def test_close_lets_a_cancelled_token_function_clean_up():
+    async def main():
+        async def get_token():
+            try:
+                started.set()
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(0.05)
+                ended.set()
+
+        started, ended = asyncio.Event(), asyncio.Event()
+        async with Client(token=get_token) as client:
+            client._connection().is_session_needed.set()
+            await started.wait()
+        assert ended.is_set()
+
+    asyncio.run(main())
 
 
 def test_cancelled_token_function_is_retried(secured_url):

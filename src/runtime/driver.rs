@@ -169,6 +169,11 @@ pub(super) fn current() -> Driver {
     CURRENT.get().expect("no runtime on this thread")
 }
 
+/// False once the runtime has ended.
+pub(super) fn is_uring() -> bool {
+    CURRENT.get() == Some(Driver::Uring)
+}
+
 /// Sets [`CURRENT`] until dropped.
 struct DriverGuard;
 

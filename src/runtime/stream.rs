@@ -4,10 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::pin::pin;
 
 use bytes::BytesMut;
 use monoio::buf::{Slice, SliceMut};
-use monoio::io::{AsyncReadRent, AsyncWriteRent};
+use monoio::io::{AsyncReadRent, AsyncWriteRent, CancelableAsyncReadRent, Canceller};
 use monoio::net::TcpStream;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::SockRef;
@@ -17,6 +18,10 @@ use super::driver::{self, Driver};
 use super::glommio;
 use super::tls::TlsStream;
 
+/// The most polls that io_uring may keep for one stream. A streamed response abandons a wait at
+/// every part, so later waits are cancelled.
+const ABANDONED_POLLS_MAX: u8 = 16;
+
 /// A connected TCP socket, with or without TLS. Only one read or write may be in flight; shutdown
 /// and socket options are allowed at any time.
 #[derive(Debug)]
@@ -24,10 +29,10 @@ pub struct Stream {
     socket: Socket,
     /// The descriptor that `socket` owns.
     descriptor: RawFd,
-    /// A [`Self::readable`] future was dropped. io_uring keeps that poll, and the descriptor, alive
-    /// until data arrives. Cancelling each poll would cost about 5% of a shard's time under long
-    /// polling. At most one poll is left per deferred request.
-    poll_abandoned: Cell<bool>,
+    /// Counts the [`Self::readable`] futures that were dropped. io_uring keeps each poll, and the
+    /// descriptor, alive until data arrives. Cancelling all of them would cost about 5% of a shard's
+    /// time under long polling.
+    abandoned_polls: Cell<u8>,
 }
 
 #[derive(Debug)]
@@ -54,7 +59,7 @@ impl Stream {
             #[cfg(feature = "glommio")]
             Driver::Glommio => Socket::Glommio(glommio::Socket::from_std(socket)),
         };
-        Ok(Stream { socket, descriptor, poll_abandoned: Cell::new(false) })
+        Ok(Stream { socket, descriptor, abandoned_polls: Cell::new(0) })
     }
 
     /// Encrypts all further reads and writes.
@@ -63,11 +68,8 @@ impl Stream {
     }
 
     fn from_tls(tls: TlsStream) -> Stream {
-        Stream {
-            descriptor: tls.plain().descriptor,
-            socket: Socket::Tls(Box::new(tls)),
-            poll_abandoned: Cell::new(false),
-        }
+        let descriptor = tls.plain().descriptor;
+        Stream { socket: Socket::Tls(Box::new(tls)), descriptor, abandoned_polls: Cell::new(0) }
     }
 
     /// `None` if the connection has been reset.
@@ -94,9 +96,9 @@ impl Stream {
     /// Like [`Self::try_clone`], for a clone that outlives this stream. Input must have arrived since
     /// the last call of [`Self::readable`].
     pub fn hand_over(&self) -> io::Result<Stream> {
-        self.poll_abandoned.set(false);
+        self.abandoned_polls.set(0);
         if let Some(tls) = self.tls() {
-            tls.plain().poll_abandoned.set(false);
+            tls.plain().abandoned_polls.set(0);
         }
         self.try_clone()
     }
@@ -117,6 +119,8 @@ impl Stream {
         let start = buffer.len();
         let end = buffer.capacity().min(start.saturating_add(bytes_max));
         assert!(end > start, "read buffer has no spare capacity");
+        // Input ends the abandoned polls. One stays counted, in case this read takes the input first.
+        self.abandoned_polls.update(|count| count.min(1));
         match &self.socket {
             Socket::Monoio(socket) => {
                 let mut socket = socket.borrow_mut();
@@ -206,24 +210,46 @@ impl Stream {
     /// Waits for data, EOF or a socket error. Cancel-safe.
     #[expect(clippy::await_holding_refcell_ref, reason = "asserts one operation at a time")]
     pub async fn readable(&self) -> io::Result<()> {
-        self.poll_abandoned.set(true);
+        let must_cancel = self.abandoned_polls.get() >= ABANDONED_POLLS_MAX && driver::is_uring();
+        self.abandoned_polls.update(|count| count.saturating_add(1));
         let readable = match &self.socket {
+            Socket::Monoio(socket) if must_cancel => Box::pin(self.read_nothing(socket)).await,
             Socket::Monoio(socket) => socket.borrow().readable(false).await,
             #[cfg(feature = "glommio")]
             Socket::Glommio(socket) => socket.readable().await,
             Socket::Tls(tls) => Box::pin(tls.readable()).await,
         };
         // The same event has completed any earlier abandoned polls.
-        self.poll_abandoned.set(false);
+        self.abandoned_polls.set(0);
         readable
+    }
+
+    /// Waits for input with a read of no bytes, because monoio can cancel a read but not a poll.
+    #[expect(clippy::await_holding_refcell_ref, reason = "asserts one operation at a time")]
+    async fn read_nothing(&self, socket: &RefCell<TcpStream>) -> io::Result<()> {
+        let mut socket = socket.borrow_mut();
+        let result = {
+            let canceller = Canceller::new();
+            let read = pin!(socket.cancelable_read(Vec::new(), canceller.handle()));
+            // This must run before `read` is dropped, which can then no longer be cancelled. monoio
+            // would panic if it ran while a runtime that has ended drops its tasks.
+            scopeguard::defer! { if driver::is_uring() { canceller.cancel(); } }
+            read.await.0.map(drop)
+        };
+        // A kernel may end an empty read at once. The caller's read would then delay its response.
+        if self.poll_now(PollFlags::IN).is_empty() { socket.readable(false).await } else { result }
+    }
+
+    /// Returns the events that are pending, or none after an error.
+    fn poll_now(&self, events: PollFlags) -> PollFlags {
+        let mut sockets = [PollFd::new(self, events)];
+        let _ = poll(&mut sockets, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
+        sockets[0].revents()
     }
 
     /// Whether the peer has closed the connection, even if input is unread. Does not block.
     pub fn peer_state(&self) -> PeerState {
-        let mut sockets = [PollFd::new(self, PollFlags::RDHUP)];
-        // After an error no event is set, and the connection counts as open.
-        let _ = poll(&mut sockets, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
-        let events = sockets[0].revents();
+        let events = self.poll_now(PollFlags::RDHUP);
         if events.intersects(PollFlags::ERR | PollFlags::HUP) {
             PeerState::Disconnected
         } else if events.contains(PollFlags::RDHUP) {
@@ -277,8 +303,8 @@ pub enum PeerState {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        if self.poll_abandoned.get() {
-            // Complete the poll, which would keep the socket open until the peer sends data.
+        if self.abandoned_polls.get() > 0 {
+            // Complete the polls, which would keep the socket open until the peer sends data.
             self.shutdown_both();
         }
     }
@@ -290,5 +316,30 @@ impl AsFd for Stream {
         // SAFETY: `socket` owns the descriptor, is never replaced or taken out, and closes it only
         // when `self`, which the result borrows, is dropped.
         unsafe { BorrowedFd::borrow_raw(self.descriptor) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::net::TcpListener;
+    use std::task::Poll;
+
+    use super::*;
+    use crate::{self as runtime, IoChoice};
+
+    /// A runtime drops the tasks that were still ready to run when it ended.
+    #[test]
+    fn wait_can_be_dropped_after_its_runtime_has_ended() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let mut wait = Box::pin(async {
+            let stream = Stream::from_std(socket).unwrap();
+            stream.abandoned_polls.set(ABANDONED_POLLS_MAX);
+            stream.readable().await
+        });
+        let start = poll_fn(|context| Poll::Ready(wait.as_mut().poll(context)));
+        assert!(runtime::run(IoChoice::Auto, |_| start).unwrap().is_pending());
+        drop(wait);
     }
 }

@@ -1,8 +1,10 @@
 //! Streamed replies, for sessions and as Server-Sent Events.
 
+use std::fs;
 use std::io::Read;
 
 use super::*;
+use crate::support::client::uninterrupted;
 
 const WINDOW_BYTES: usize = 256 * 1024;
 /// With its overhead, such a part is a quarter of the window.
@@ -245,6 +247,85 @@ fn pipelined_event_streams_keep_their_order() {
         }
         assert_eq!(client.read().status, 200);
     });
+}
+
+/// Starts an event stream, and sends 200 parts, each once the client has read the previous one.
+fn start_long_stream(service: &Service<'_>, worker: &mut Session) -> (Client, Frame) {
+    let client = request_events(service);
+    let call = worker.next_call();
+    for _ in 0..200 {
+        worker.send_data([part(&call, "part")]);
+        read_until(&client, "\"part\"");
+    }
+    (client, call)
+}
+
+#[track_caller]
+fn read_until(client: &Client, text: &str) {
+    let mut received = Vec::new();
+    while !String::from_utf8_lossy(&received).contains(text) {
+        let mut bytes = [0; 4_096];
+        let count = uninterrupted(|| client.stream().read(&mut bytes)).expect(text);
+        assert!(count > 0, "the connection was closed before {text}");
+        received.extend(&bytes[..count]);
+    }
+}
+
+/// Counts the operations that wait in the broker's io_uring instances. Returns `None` if the kernel
+/// has omitted some, as it does while a ring is locked.
+fn waiting_operations(broker: &Broker) -> Option<usize> {
+    let mut count = 0;
+    for entry in fs::read_dir(format!("/proc/{}/fd", broker.pid())).unwrap().map(Result::unwrap) {
+        if fs::read_link(entry.path()).is_ok_and(|target| target.ends_with("anon_inode:[io_uring]"))
+        {
+            let path = format!("/proc/{}/fdinfo/{}", broker.pid(), entry.file_name().display());
+            let info = fs::read_to_string(path).unwrap();
+            count += info.split_once("PollList:")?.1.matches("task_works=").count();
+        }
+    }
+    Some(count)
+}
+
+#[test]
+fn long_event_stream_leaves_few_operations_in_the_kernel() {
+    let broker = BrokerBuilder::new(crate::support::Setup::with_shards(1)).start();
+    let service = Service::on(&broker);
+    let mut worker = service.worker(1);
+    let _stream = start_long_stream(&service, &mut worker);
+    eventually("fewer than 40 operations wait", || {
+        waiting_operations(&broker).is_some_and(|count| count < 40)
+    });
+}
+
+#[test]
+fn long_event_stream_still_notices_requests_and_disconnects() {
+    crate::support::each_setup(|broker| {
+        let service = Service::on(broker);
+        let mut worker = service.worker(2);
+        for disconnect in [drop, Client::reset] {
+            let (client, call) = start_long_stream(&service, &mut worker);
+            disconnect(client);
+            worker.expect_cancel(&call);
+            worker.send_data([call.answer(END)]);
+        }
+        let (mut client, first) = start_long_stream(&service, &mut worker);
+        client.send_raw(&event_request(&service));
+        let second = worker.next_call();
+        worker.send_data([second.reply("pipelined"), first.answer(END)]);
+        read_until(&client, "pipelined");
+    });
+}
+
+#[test]
+fn broker_stops_during_a_long_event_stream() {
+    let broker = BrokerBuilder::any().set("QUEEN_DRAIN_TIMEOUT_MS", 1_000).start();
+    let service = Service::on(&broker);
+    let mut worker = service.worker(1);
+    let (client, _call) = start_long_stream(&service, &mut worker);
+    broker.send_sigterm();
+    read_until(&client, "event: error");
+    drop((client, worker));
+    assert_eq!(broker.wait_for_exit().code(), Some(0));
 }
 
 /// This is the version that nginx uses by default.

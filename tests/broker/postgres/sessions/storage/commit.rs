@@ -108,3 +108,42 @@ fn wide_batch_inserts_and_updates_cursors() {
     assert_eq!(fixture.counts(), "1 1000 1000 1000 0");
     assert_eq!(fixture.partition(ids[0]).cursors, [(group, cursor_at(1))]);
 }
+
+/// Each takes about 330 KiB in the backend, and the documented size of PostgreSQL allows for 128.
+#[test]
+fn combinations_of_rows_leave_at_most_128_prepared_statements() {
+    let (mut fixture, _) = Fixture::with_partitions(0);
+    // Only its own backend can see the statements of a connection.
+    fixture.database.run(
+        "CREATE TABLE public.seen (statements bigint);
+         CREATE FUNCTION public.record() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             INSERT INTO public.seen SELECT count(*) FROM pg_prepared_statements;
+             RETURN NULL;
+         END $$;
+         CREATE TRIGGER record AFTER UPDATE ON queen.engine_state EXECUTE FUNCTION public.record()",
+    );
+    let kinds: [fn(&mut WriteSet, i64); 8] = [
+        |writes, _| writes.queues = [(QUEUE_ID, queue(QUEUE_ID, QUEUE))].into(),
+        |writes, _| writes.spool_positions = [(Uuid::nil(), 1)].into(),
+        |writes, _| writes.usage = [(TENANT, Default::default())].into(),
+        |writes, id| writes.removed_partitions = vec![id],
+        |writes, id| writes.removed_cursors = vec![(id, id)],
+        |writes, id| writes.replayed_dead_letters = vec![id],
+        |writes, id| writes.cursors = [((id, id), CursorState::default())].into(),
+        |writes, id| {
+            writes.discoveries = vec![(Selector::new(TENANT, &id.to_string(), "", "g"), 0)]
+        },
+    ];
+    for combination in 0..1 << kinds.len() {
+        let mut writes = WriteSet { clock_us: Some(START_US), ..WriteSet::default() };
+        for (bit, add) in kinds.iter().enumerate() {
+            if combination & 1 << bit != 0 {
+                add(&mut writes, fixture.id());
+            }
+        }
+        fixture.commit(&writes);
+    }
+    let sql = "SELECT max(statements) FROM public.seen";
+    let most: i64 = fixture.database.client().query_one(sql, &[]).unwrap().get(0);
+    assert!((100..=128).contains(&most), "{most} statements");
+}

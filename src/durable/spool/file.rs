@@ -9,6 +9,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, AtFlags, CWD, access, accessat};
@@ -53,6 +54,8 @@ impl FileName {
 #[derive(Debug)]
 pub(super) struct SpoolFile {
     pub(super) path: PathBuf,
+    /// The [`directory_id`] of the directory in which it was found or created.
+    pub(super) dir_id: (u64, u64),
     pub(super) name: FileName,
     /// The number after that of its last entry.
     pub(super) end: u64,
@@ -87,12 +90,14 @@ impl SpoolFile {
 /// Lists the spool files in the order of replay. Reads only the last of each series, because the
 /// others end where their successors start.
 pub(super) fn inspect(dir: &Path) -> io::Result<Vec<SpoolFile>> {
+    let dir_id = directory_id(dir)?;
     let mut files = Vec::new();
     for path in list(dir, SPOOL_EXTENSION)? {
         let parsed = FileName::parse(&path);
         let name = parsed.unwrap_or_default();
         let bytes = fs::metadata(&path)?.len();
-        files.push(SpoolFile { path, name, end: name.first, bytes, is_damaged: parsed.is_none() });
+        let is_damaged = parsed.is_none();
+        files.push(SpoolFile { path, dir_id, name, end: name.first, bytes, is_damaged });
     }
     files.sort_by_key(|file| file.name);
     let mut successor: Option<FileName> = None;
@@ -120,6 +125,21 @@ pub(super) fn measure(dir: &Path) -> (u64, u64) {
     let paths = list(dir, SPOOL_EXTENSION).unwrap_or_default();
     let bytes: u64 = paths.iter().flat_map(fs::metadata).map(|metadata| metadata.len()).sum();
     (bytes / ENTRY_HEADER_BYTES as u64, bytes)
+}
+
+/// The device and inode of a readable directory.
+pub(super) fn directory_id(dir: &Path) -> io::Result<(u64, u64)> {
+    fs::File::open(dir)?.metadata().map(id_of)
+}
+
+/// Whether `path` is known to name the open `file`, and not a copy of it.
+pub(super) fn is_at(file: &fs::File, path: &Path) -> bool {
+    let ids = (file.metadata().map(id_of), fs::metadata(path).map(id_of));
+    matches!(ids, (Ok(open), Ok(named)) if open == named)
+}
+
+fn id_of(metadata: fs::Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
 }
 
 /// Checks that this process may list `dir` and create files in it.

@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FlockOperation, OFlags};
 use uuid::Uuid;
 
-use super::file::{FileName, SpoolFile, inspect, list};
+use super::file::{FileName, SpoolFile, directory_id, inspect, is_at, list};
 use super::format::{HEADER_BYTES, IntactEntry, header, intact_entries};
 use super::ledger::{SpoolLedger, entry_sizes};
 use crate::types::{SpoolEntry, SpoolReplayResult};
@@ -61,7 +61,6 @@ pub(crate) enum SpoolError {
 #[derive(Debug)]
 pub(crate) struct Spool {
     dir: PathBuf,
-    dir_id: (u64, u64),
     /// Held as long as the spool is open.
     _lock: File,
     bytes_max: u64,
@@ -69,6 +68,8 @@ pub(crate) struct Spool {
     files: VecDeque<SpoolFile>,
     /// The last file, or `None` if the next append must start a series.
     writer: Option<File>,
+    /// Whether [`is_at`] recognized the writer when it was new. On some file systems it never does.
+    is_writer_comparable: bool,
     /// The replay position of the oldest series, or `None` if it must be read from the database.
     position: Option<u64>,
     /// The ordinal of the next entry.
@@ -95,11 +96,11 @@ impl Spool {
         let lock = lock_dir(dir, lock_timeout)?;
         let mut spool = Spool {
             dir: dir.to_owned(),
-            dir_id: directory_id(dir)?,
             _lock: lock,
             bytes_max,
             files: VecDeque::new(),
             writer: None,
+            is_writer_comparable: false,
             position: None,
             appended: 0,
             set_aside: [list(dir, DAMAGED_EXTENSION)?, list(dir, EXPIRED_EXTENSION)?].concat(),
@@ -145,7 +146,7 @@ impl Spool {
     /// another one, because its files may return.
     fn is_removed(&self, file: &SpoolFile) -> io::Result<bool> {
         let exists = file.path.try_exists()?;
-        if !exists && directory_id(&self.dir)? != self.dir_id {
+        if !exists && directory_id(&self.dir)? != file.dir_id {
             return Err(io::Error::other("its directory was unmounted or replaced"));
         }
         Ok(!exists)
@@ -242,9 +243,12 @@ impl Spool {
         entries: &[SpoolEntry],
         encrypt: impl Fn(Uuid, u64, &SpoolEntry) -> SpoolEntry,
     ) -> Result<u64, SpoolError> {
-        // Entries that were appended to a removed file would be lost.
-        if self.files.back().map_or(Ok(false), |last| self.is_removed(last))? {
-            self.writer = None;
+        // Entries would be lost in a file that has been removed, or replaced by a copy.
+        if let Some(last) = self.files.back() {
+            let is_replaced = |writer| self.is_writer_comparable && !is_at(writer, &last.path);
+            if self.is_removed(last)? || self.writer.as_ref().is_some_and(is_replaced) {
+                self.writer = None;
+            }
         }
         let next = self.next_name();
         let mut bytes = Vec::new();
@@ -305,6 +309,7 @@ impl Spool {
 
     /// Writes a new file, and registers it as if it had only a header.
     fn create_file(&mut self, name: FileName, entries: &[u8]) -> io::Result<File> {
+        let dir_id = directory_id(&self.dir)?;
         let path = name.path_in(&self.dir);
         let mut file = OpenOptions::new()
             .create_new(true)
@@ -327,8 +332,10 @@ impl Spool {
             }
             return Err(err);
         }
+        self.is_writer_comparable = is_at(&file, &path);
         self.files.push_back(SpoolFile {
             path,
+            dir_id,
             name,
             end: name.first,
             bytes: HEADER_BYTES,
@@ -454,11 +461,6 @@ fn damage_text(path: &Path) -> String {
          are replayed, it is kept as *.{DAMAGED_EXTENSION} until you remove it",
         path.display()
     )
-}
-
-/// The device and inode of a readable directory.
-fn directory_id(dir: &Path) -> io::Result<(u64, u64)> {
-    File::open(dir)?.metadata().map(|it| (it.dev(), it.ino()))
 }
 
 /// Opens or creates a file for writing. A broker that runs as root must not follow a link there.

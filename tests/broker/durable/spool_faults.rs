@@ -1,14 +1,16 @@
-//! Spools that cannot be read or written, and files that are removed before their replay.
+//! Spools that cannot be read or written, and files that are removed, replaced or hidden before their replay.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
 
 use super::spool_recovery::{consume, deploy, files, push, replay, set_paused, spool, start};
 use crate::durable::fixture::{
     WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_drained,
 };
-use crate::support::data_dir::{DataDir, is_root};
+use crate::support::data_dir::{DataDir, copy, is_root};
 use crate::support::{Broker, BrokerBuilder, Database, eventually_within};
 
 /// The conventional overflow UID, present on all Linux systems.
@@ -142,6 +144,98 @@ fn missing_or_replaced_directory_blocks_the_replay_until_it_returns() {
     fs::rename(&elsewhere, &spool_dir).unwrap();
     wait_until_drained(&broker);
     assert_eq!(consume(&broker), ["a", "b", "c"]);
+}
+
+/// Moves the spool's directory away and replaces it by a copy. Returns the original's new path.
+fn replace_by_copy(data_dir: &DataDir) -> PathBuf {
+    let (spool_dir, original) = (data_dir.data().join("spool"), data_dir.root().join("original"));
+    fs::rename(&spool_dir, &original).unwrap();
+    copy(&original, &spool_dir);
+    original
+}
+
+/// Hides the spool's directory behind `other`, as a mount does. Returns its new path.
+fn hide_behind(data_dir: &DataDir, other: &Path) -> PathBuf {
+    let (spool_dir, hidden) = (data_dir.data().join("spool"), data_dir.root().join("hidden"));
+    fs::rename(&spool_dir, &hidden).unwrap();
+    fs::rename(other, &spool_dir).unwrap();
+    hidden
+}
+
+/// Copies the spool files that the spool's directory lacks.
+fn copy_back(hidden: &Path, data_dir: &DataDir) {
+    for entry in fs::read_dir(hidden).unwrap().map(Result::unwrap) {
+        let target = data_dir.data().join("spool").join(entry.file_name());
+        if !target.exists() {
+            // The replay must not see a part of the file.
+            fs::copy(entry.path(), target.with_extension("new")).unwrap();
+            fs::rename(target.with_extension("new"), target).unwrap();
+        }
+    }
+}
+
+/// Spools `a` while the volume of an open, empty spool is unmounted, and mounts it again. Returns the
+/// hidden directory.
+fn spool_beneath_the_volume(broker: &Broker, data_dir: &DataDir) -> PathBuf {
+    spool(broker, &["opened"]);
+    replay(broker);
+    assert_eq!(consume(broker), ["opened"]);
+    let volume = replace_by_copy(data_dir);
+    spool(broker, &["a"]);
+    hide_behind(data_dir, &volume)
+}
+
+#[test]
+fn pushes_survive_the_replacement_of_the_directory_by_a_copy() {
+    let (_database, data_dir, broker) = deploy();
+    spool(&broker, &["a"]);
+    replace_by_copy(&data_dir);
+    for id in ["b", "c"] {
+        spool(&broker, &[id]);
+    }
+    assert_eq!(files(&data_dir, "spool").len(), 2);
+    replay(&broker);
+    assert_eq!(consume(&broker), ["a", "b", "c"]);
+}
+
+#[test]
+fn hidden_file_blocks_the_replay_and_its_partitions_until_it_returns() {
+    let (_database, data_dir, broker) = deploy();
+    let hidden = spool_beneath_the_volume(&broker, &data_dir);
+    set_paused(&broker, false);
+    wait_for_fault(&broker, &data_dir, "unmounted or replaced");
+    let push_to = |queue| {
+        let body = json!({"items": [{"queue": queue}]});
+        broker.plain_client().post("/api/v1/push", &body).status
+    };
+    assert_eq!(["q", "bystander"].map(push_to), [503, 201]);
+    copy_back(&hidden, &data_dir);
+    wait_until_drained(&broker);
+    assert_eq!(consume(&broker), ["a"]);
+}
+
+#[test]
+fn hidden_file_may_be_copied_back_between_two_pushes() {
+    let (_database, data_dir, broker) = deploy();
+    let hidden = spool_beneath_the_volume(&broker, &data_dir);
+    copy_back(&hidden, &data_dir);
+    spool(&broker, &["b"]);
+    replay(&broker);
+    assert_eq!(consume(&broker), ["a", "b"]);
+}
+
+#[test]
+fn file_in_a_copy_is_not_skipped_when_the_original_directory_returns() {
+    let (_database, data_dir, broker) = deploy();
+    spool(&broker, &["a"]);
+    let original = replace_by_copy(&data_dir);
+    spool(&broker, &["b"]);
+    let hidden = hide_behind(&data_dir, &original);
+    set_paused(&broker, false);
+    wait_for_fault(&broker, &data_dir, "unmounted or replaced");
+    copy_back(&hidden, &data_dir);
+    wait_until_drained(&broker);
+    assert_eq!(consume(&broker), ["a", "b"]);
 }
 
 #[test]

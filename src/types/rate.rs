@@ -18,9 +18,11 @@ pub struct RateLimit {
 
 impl RateLimit {
     /// The limit for end users that share a bucket with trusted programs. It leaves those the last
-    /// quarter of the burst, unless the burst is a single message.
+    /// quarter of the burst, unless the burst is a single message. The reserve is at most one second
+    /// of the rate, because users get nothing until it has refilled.
     pub fn for_end_users(self) -> RateLimit {
-        RateLimit { burst: (self.burst - self.burst.div_ceil(4)).max(1), ..self }
+        let reserve = self.burst.div_ceil(4).min(self.per_second);
+        RateLimit { burst: (self.burst - reserve).max(1), ..self }
     }
 
     fn burst_us(self) -> u64 {
@@ -102,6 +104,17 @@ mod tests {
             };
             assert_eq!([limit.for_end_users(), limit].map(drain), expected);
         }
+    }
+
+    #[test]
+    fn large_push_delays_end_users_by_about_a_second() {
+        let limit = RateLimit { per_second: 100, burst: 10_000 };
+        let bucket = Bucket::default();
+        assert_eq!(bucket.charge(limit, 10_000, MonoTime::ZERO), Ok(()));
+        let later = MonoTime::ZERO.after_ms(1_010);
+        assert_eq!(bucket.charge(limit.for_end_users(), 1, later), Ok(()));
+        assert_eq!(bucket.charge(limit.for_end_users(), 1, later), Err(1));
+        assert_eq!(bucket.charge(limit, 100, later), Ok(()));
     }
 
     #[test]

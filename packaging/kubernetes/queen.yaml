@@ -73,7 +73,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: queen}
       containers:
         - name: queen
-          image: registry.example.com/queen:0.7.4
+          image: registry.example.com/queen:0.7.5
           ports:
             - {name: http, containerPort: 6632}
           env:

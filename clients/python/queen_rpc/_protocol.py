@@ -20,7 +20,7 @@ import orjson
 from orjson import dumps
 
 VERSION = 2
-LIBRARY = {"library": "queen-python", "libraryVersion": "0.7.4"}
+LIBRARY = {"library": "queen-python", "libraryVersion": "0.7.5"}
 # Type, flags, length of the name, id, member, value, and lengths of the headers and the payload.
 HEADER = Struct("<BBHIIIII")
 CALL, REPLY, ERROR, FAILURE, END, CANCEL, RECIPIENTS, CREDIT, PUBLISH, MESSAGE, GAP = range(1, 12)

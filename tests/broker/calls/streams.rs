@@ -1,10 +1,14 @@
 //! Streamed replies, for sessions and as Server-Sent Events.
 
 use std::fs;
-use std::io::Read;
+use std::io::{Read, Write};
+
+use queen_runtime::BlockingStream;
 
 use super::*;
-use crate::support::client::uninterrupted;
+use crate::support::client::{reset, uninterrupted};
+use crate::support::tls::Certificate;
+use crate::support::{Driver, Setup};
 
 const WINDOW_BYTES: usize = 256 * 1024;
 /// With its overhead, such a part is a quarter of the window.
@@ -140,7 +144,7 @@ fn events_arrive_before_the_stream_ends(service: &Service<'_>) {
 
 #[test]
 fn comments_keep_quiet_event_streams_open() {
-    let broker = crate::support::shared(BrokerBuilder::new(crate::support::Setup::with_shards(2)));
+    let broker = crate::support::shared(BrokerBuilder::new(Setup::with_shards(2)));
     let service = Service::on(&broker);
     let mut worker = service.worker(2);
     let (mut unstarted, first) = (request_events(&service), worker.next_call());
@@ -250,22 +254,22 @@ fn pipelined_event_streams_keep_their_order() {
 }
 
 /// Starts an event stream, and sends 200 parts, each once the client has read the previous one.
-fn start_long_stream(service: &Service<'_>, worker: &mut Session) -> (Client, Frame) {
-    let client = request_events(service);
+fn start_long_stream(service: &Service<'_>, worker: &mut Session) -> (BlockingStream, Frame) {
+    let (mut client, _) = request_events(service).into_parts();
     let call = worker.next_call();
     for _ in 0..200 {
         worker.send_data([part(&call, "part")]);
-        read_until(&client, "\"part\"");
+        read_until(&mut client, "\"part\"");
     }
     (client, call)
 }
 
 #[track_caller]
-fn read_until(client: &Client, text: &str) {
+fn read_until(client: &mut BlockingStream, text: &str) {
     let mut received = Vec::new();
     while !String::from_utf8_lossy(&received).contains(text) {
         let mut bytes = [0; 4_096];
-        let count = uninterrupted(|| client.stream().read(&mut bytes)).expect(text);
+        let count = uninterrupted(|| client.read(&mut bytes)).expect(text);
         assert!(count > 0, "the connection was closed before {text}");
         received.extend(&bytes[..count]);
     }
@@ -288,13 +292,17 @@ fn waiting_operations(broker: &Broker) -> Option<usize> {
 
 #[test]
 fn long_event_stream_leaves_few_operations_in_the_kernel() {
-    let broker = BrokerBuilder::new(crate::support::Setup::with_shards(1)).start();
-    let service = Service::on(&broker);
-    let mut worker = service.worker(1);
-    let _stream = start_long_stream(&service, &mut worker);
-    eventually("fewer than 40 operations wait", || {
-        waiting_operations(&broker).is_some_and(|count| count < 40)
-    });
+    let (setup, certificate) = (Setup::with_shards(1), Certificate::new());
+    for builder in [BrokerBuilder::new(setup), BrokerBuilder::new(setup).with_tls(&certificate)] {
+        let broker = builder.start();
+        let service = Service::on(&broker);
+        let mut worker = service.worker(1);
+        let _stream = start_long_stream(&service, &mut worker);
+        let expected = usize::from(setup.driver == Driver::Uring)..40;
+        eventually("fewer than 40 operations wait", || {
+            waiting_operations(&broker).is_some_and(|count| expected.contains(&count))
+        });
+    }
 }
 
 #[test]
@@ -302,18 +310,33 @@ fn long_event_stream_still_notices_requests_and_disconnects() {
     crate::support::each_setup(|broker| {
         let service = Service::on(broker);
         let mut worker = service.worker(2);
-        for disconnect in [drop, Client::reset] {
+        for is_reset in [false, true] {
             let (client, call) = start_long_stream(&service, &mut worker);
-            disconnect(client);
+            if is_reset {
+                reset(&client.socket);
+            }
+            drop(client);
             worker.expect_cancel(&call);
             worker.send_data([call.answer(END)]);
         }
         let (mut client, first) = start_long_stream(&service, &mut worker);
-        client.send_raw(&event_request(&service));
+        client.write_all(&event_request(&service)).unwrap();
         let second = worker.next_call();
         worker.send_data([second.reply("pipelined"), first.answer(END)]);
-        read_until(&client, "pipelined");
+        read_until(&mut client, "pipelined");
     });
+}
+
+#[test]
+fn long_event_stream_ends_at_a_tls_close_without_fin() {
+    let certificate = Certificate::new();
+    let broker = BrokerBuilder::any().with_tls(&certificate).start();
+    let service = Service::on(&broker);
+    let mut worker = service.worker(1);
+    let (mut client, call) = start_long_stream(&service, &mut worker);
+    client.tls.as_mut().unwrap().send_close_notify();
+    client.write(&[]).map(drop).unwrap();
+    worker.expect_cancel(&call);
 }
 
 #[test]
@@ -321,9 +344,9 @@ fn broker_stops_during_a_long_event_stream() {
     let broker = BrokerBuilder::any().set("QUEEN_DRAIN_TIMEOUT_MS", 1_000).start();
     let service = Service::on(&broker);
     let mut worker = service.worker(1);
-    let (client, _call) = start_long_stream(&service, &mut worker);
+    let (mut client, _call) = start_long_stream(&service, &mut worker);
     broker.send_sigterm();
-    read_until(&client, "event: error");
+    read_until(&mut client, "event: error");
     drop((client, worker));
     assert_eq!(broker.wait_for_exit().code(), Some(0));
 }

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import selectors
+import socket
 from contextlib import aclosing, suppress
 from itertools import count
 
@@ -11,7 +12,7 @@ from queen_rpc import Client, SyncClient
 from queen_rpc._calls import Call
 from queen_rpc._pool import Pool
 from queen_rpc._timers import with_timeout
-from servers import LONG
+from servers import HOST, LONG
 
 
 async def read_all(items):
@@ -72,9 +73,9 @@ async def run_until_closed(client, _name):
 
 
 OPERATIONS = {
-    "request": lambda client, _: client.request("echo", 1, LONG),
-    "request_stream": lambda client, _: read_all(client.request_stream("echo", 1, LONG)),
-    "request_many": lambda client, _: read_all(client.request_many("echo", 1, LONG)),
+    "request": lambda client, name: client.request("echo", name, LONG),
+    "request_stream": lambda client, name: read_all(client.request_stream("echo", name, LONG)),
+    "request_many": lambda client, name: read_all(client.request_many("echo", name, LONG)),
     "publish": lambda client, name: client.publish(name, 1, timeout=LONG),
     "members": lambda client, name: client.members(name, LONG),
     "subscribe": read_subscription,
@@ -137,7 +138,7 @@ class Trial:
     def interrupt(self):
         if not self.main.done():
             self.cancelled = [task for task in INTERRUPTIONS[self.interruption](self.tasks) if task.cancel()]
-            self.sent.clear()
+            self.loop.call_soon(self.sent.clear)  # The tasks that are already ready run before the cancellation.
 
     def run(self, coroutine):
         """Its task is not in `tasks`, so it is never interrupted."""
@@ -177,11 +178,11 @@ async def check_and_close(client):
 
 @pytest.fixture
 def sent(monkeypatch):
-    """The names of the calls and publishes, and the bodies of the pushes, that clients have begun to send."""
+    """The calls, publishes and pushes that clients have begun to send."""
     sent, send, exchange = [], Call.send, Pool.exchange
 
     def record_call(call, *arguments):
-        sent.append(call.name)
+        sent.append(call.name + str(call.body).encode())
         send(call, *arguments)
 
     def record_push(pool, url, request, *arguments):
@@ -228,17 +229,16 @@ def test_interrupted_operation_ends(broker, name, sent, monkeypatch, operation, 
     assert not any(errors)
 
 
-def test_request_of_a_burst_waits_for_a_slot_only_until_its_timeout(broker, name, monkeypatch):
-    async def main():
-        async with Client(broker.url) as client:
-            with broker.frozen():
-                first, second = (asyncio.create_task(client.push(name, 1, timeout=it)) for it in (2 * LONG, 0.3))
-                await asyncio.wait([second], timeout=LONG)
-            assert "not sent, because 1 requests are in progress" in str(second.exception())
-            await first
+def test_request_of_a_burst_waits_for_a_slot_only_until_its_timeout(monkeypatch):
+    async def main(client):
+        _, second = [asyncio.create_task(client.push("q", 1, timeout=it)) for it in (2 * LONG, 0.3)]
+        await asyncio.wait([second], timeout=LONG)
+        assert "not sent, because 1 requests are in progress" in str(second.exception())
 
     monkeypatch.setattr("queen_rpc._http.REQUESTS_MAX", 1)
-    asyncio.run(main())
+    monkeypatch.setattr("queen_rpc._http.ATTEMPT_TIMEOUT_MIN_S", 2 * LONG)
+    with socket.create_server((HOST, 0)) as silent:
+        asyncio.run(main(Client(f"http://{HOST}:{silent.getsockname()[1]}")))
 
 
 @pytest.mark.parametrize("iterations", range(6))

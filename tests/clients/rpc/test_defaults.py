@@ -196,7 +196,8 @@ async def main():
 
 asyncio.run(main())
 """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=LONG)
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=LONG)
+    assert ended.returncode == 0 and "KeyboardInterrupt" in ended.stderr, ended.stderr
 
 
 def environment(url):
@@ -341,7 +342,8 @@ def test_event_loop_forgets_its_error_once_another_has_renewed_the_token(secured
         first.run_until_complete(client.close())
 
 
-def test_event_loops_keep_their_backoff_while_new_tokens_are_rejected():
+def test_event_loops_keep_their_backoff_while_new_tokens_are_rejected(monkeypatch):
+    monkeypatch.setattr("queen_rpc._tokens.time", lambda: 1)
     settings = SimpleNamespace(get_token=lambda: "rejected", token_due_at=0)
     sources = [TokenSource(settings, lambda _: None) for _ in range(2)]
     for source in sources * 4:

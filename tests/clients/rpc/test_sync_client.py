@@ -1,6 +1,7 @@
 """Tests SyncClient, with the fixtures of docs/guides/testing.md."""
 
 import asyncio
+import linecache
 import multiprocessing
 import os
 import queue
@@ -196,18 +197,20 @@ def interrupted_by(error):
     """Expects a signal handler to raise the error, while the main thread waits for the client's thread."""
 
     def interrupt(_number, frame):
-        if frame.f_code is threading.Condition.wait.__code__ and frame.f_back.f_code is Future.exception.__code__:
+        is_acquiring = "waiter.acquire(True" in linecache.getline(frame.f_code.co_filename, frame.f_lineno)
+        if is_acquiring and frame.f_back.f_code is Future.exception.__code__:
             signal.setitimer(signal.ITIMER_REAL, LONG)
             signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the wait has ignored the error"))
             raise error
 
-    signal.signal(signal.SIGALRM, interrupt)
+    previous = signal.signal(signal.SIGALRM, interrupt)
     signal.setitimer(signal.ITIMER_REAL, 0.02, 0.02)
     try:
         with pytest.raises(error):
             yield
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, previous)
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, SystemExit, ValueError, TimeoutError])

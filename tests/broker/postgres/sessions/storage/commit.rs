@@ -109,7 +109,7 @@ fn wide_batch_inserts_and_updates_cursors() {
     assert_eq!(fixture.partition(ids[0]).cursors, [(group, cursor_at(1))]);
 }
 
-/// Each takes about 330 KiB in the backend, and the documented size of PostgreSQL allows for 128.
+/// A commit's statement takes about 330 KiB, and the documented size of PostgreSQL allows for 128.
 #[test]
 fn combinations_of_rows_leave_at_most_128_prepared_statements() {
     let (mut fixture, _) = Fixture::with_partitions(0);

@@ -29,7 +29,7 @@ pub struct Stream {
     socket: Socket,
     /// The descriptor that `socket` owns.
     descriptor: RawFd,
-    /// Counts the [`Self::readable`] futures that were dropped. io_uring keeps each poll, and the
+    /// Calls of [`Self::readable`] since the last input. io_uring keeps each dropped poll, and the
     /// descriptor, alive until data arrives. Cancelling all of them would cost about 5% of a shard's
     /// time under long polling.
     abandoned_polls: Cell<u8>,
@@ -119,7 +119,7 @@ impl Stream {
         let start = buffer.len();
         let end = buffer.capacity().min(start.saturating_add(bytes_max));
         assert!(end > start, "read buffer has no spare capacity");
-        // Input ends the abandoned polls. One stays counted, in case this read takes the input first.
+        // Input completes the polls, unless this read takes it first, so `drop` must still shut down.
         self.abandoned_polls.update(|count| count.min(1));
         match &self.socket {
             Socket::Monoio(socket) => {
@@ -236,7 +236,7 @@ impl Stream {
             scopeguard::defer! { if driver::is_uring() { canceller.cancel(); } }
             read.await.0.map(drop)
         };
-        // A kernel may end an empty read at once. The caller's read would then delay its response.
+        // Some kernels may end an empty read without input, and the caller would then block in `read`.
         if self.poll_now(PollFlags::IN).is_empty() { socket.readable(false).await } else { result }
     }
 

@@ -17,9 +17,9 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
-    /// The limit for end users that share a bucket with trusted programs. It leaves those the last
-    /// quarter of the burst, unless the burst is a single message. The reserve is at most one second
-    /// of the rate, because users get nothing until it has refilled.
+    /// The limit for end users that share a bucket with trusted programs. It reserves for those a
+    /// quarter of the burst or one second of the rate, whichever is less, because users get nothing
+    /// until the reserve has refilled. A burst of one message has no reserve.
     pub fn for_end_users(self) -> RateLimit {
         let reserve = self.burst.div_ceil(4).min(self.per_second);
         RateLimit { burst: (self.burst - reserve).max(1), ..self }

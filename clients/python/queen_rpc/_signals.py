@@ -97,6 +97,6 @@ class SigtermBlock(threading.local):
 stop_signals = StopSignals()
 if hasattr(os, "register_at_fork"):
     block = SigtermBlock()
-    # The hooks run in this order. The parent has two, because the exception of a signal handler can abort one.
+    # The child resets, and then unblocks. The parent calls `end` twice, because a signal handler can abort one call.
     os.register_at_fork(after_in_parent=block.end, after_in_child=stop_signals.reset_after_fork)
     os.register_at_fork(before=block.start, after_in_parent=block.end, after_in_child=block.end)

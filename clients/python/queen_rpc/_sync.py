@@ -214,7 +214,7 @@ class SyncClient:
         for name in {feed._name for feed in self._feeds}:
             log.warning("%r is not followed after a fork; subscribe again, or use listen", name)
         while self._feeds:
-            self._feeds.pop()._late_reads.clear()  # They end only in the parent.
+            self._feeds.pop()._late_reads.clear()  # These reads would never end in this process.
         for listener in self._listeners:
             listener._start(None)
 

@@ -15,7 +15,7 @@ use queen_types::{LogGroup, LogGroups};
 pub(super) const COMMIT_TIMEOUT_MS: u64 = 2_000;
 /// Payload bytes after which a segment read stops, unless pops are limited to less.
 pub(super) const READ_BYTES_MAX: usize = 16 << 20;
-/// Prepared statements cached per connection. That of a commit takes about 330 KiB in PostgreSQL.
+/// Prepared statements per connection. A commit's statement takes about 330 KiB in PostgreSQL.
 const STATEMENTS_MAX: usize = 128;
 pub(super) const LOAD_TIMEOUT_MS: u64 = 15_000;
 /// Timeout of a statement that may touch every partition of a queue.

@@ -119,7 +119,7 @@ impl Stream {
         let start = buffer.len();
         let end = buffer.capacity().min(start.saturating_add(bytes_max));
         assert!(end > start, "read buffer has no spare capacity");
-        // Input completes the polls, unless this read takes it first, so `drop` must still shut down.
+        // Not 0: if this read takes the input first, the polls remain for `drop` to complete.
         self.abandoned_polls.update(|count| count.min(1));
         match &self.socket {
             Socket::Monoio(socket) => {
@@ -231,8 +231,8 @@ impl Stream {
         let result = {
             let canceller = Canceller::new();
             let read = pin!(socket.cancelable_read(Vec::new(), canceller.handle()));
-            // This must run before `read` is dropped, which can then no longer be cancelled. monoio
-            // would panic if it ran while a runtime that has ended drops its tasks.
+            // Declared after `read` so that it runs first: a dropped read cannot be cancelled.
+            // Skipped once the runtime has ended, because monoio would panic.
             scopeguard::defer! { if driver::is_uring() { canceller.cancel(); } }
             read.await.0.map(drop)
         };

@@ -12,10 +12,10 @@ POLL_INTERVAL_S = 0.002
 SCAN_INTERVAL_PER_ITEM_S = 5e-6
 
 
-def backoff_s(failures):
+def backoff_s(failures, min_s=BACKOFF_MIN_S, max_s=BACKOFF_MAX_S):
     if not failures:
         return 0
-    return min(BACKOFF_MIN_S * 2 ** min(failures - 1, 10), BACKOFF_MAX_S) * random.uniform(0.5, 1)
+    return min(min_s * 2 ** min(failures - 1, 10), max_s) * random.uniform(0.5, 1)
 
 
 class Backoff:

@@ -5,7 +5,6 @@ Times are those of the wall clock, because the monotonic one stops while the mac
 
 import asyncio
 import os
-import random
 from base64 import urlsafe_b64decode
 from concurrent.futures import Future
 from inspect import isawaitable, iscoroutinefunction
@@ -16,7 +15,7 @@ from time import time
 import orjson
 
 from ._protocol import QueenError, log
-from ._timers import with_timeout
+from ._timers import backoff_s, with_timeout
 
 FUNCTION_TIMEOUT_S = 10
 RETRY_DELAY_MIN_S = 1
@@ -130,6 +129,4 @@ class TokenSource:
         self.settings.token_due_at = min(self.settings.token_due_at, time() + self.retry_delay_s())
 
     def retry_delay_s(self):
-        if not self.attempts:
-            return 0
-        return min(RETRY_DELAY_MIN_S * 2 ** min(self.attempts - 1, 10), RETRY_DELAY_MAX_S) * random.uniform(0.5, 1)
+        return backoff_s(self.attempts, RETRY_DELAY_MIN_S, RETRY_DELAY_MAX_S)

@@ -300,8 +300,8 @@ fn other_users_work_during_an_attack_by_every_means() {
 }
 
 #[test]
-fn users_leave_a_quarter_of_the_tenants_burst() {
-    for (burst, trusted_messages) in [(100, 25), (1, 0)] {
+fn users_leave_one_second_of_the_tenants_rate() {
+    for (burst, trusted_messages) in [(100, 1), (1, 0)] {
         let builder = with_auth().set("QUEEN_EPHEMERAL_RATE", 1);
         let broker = builder.set("QUEEN_EPHEMERAL_BURST", burst).start();
         let mut ada = user(&broker, "ada");

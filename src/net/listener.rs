@@ -80,6 +80,8 @@ pub fn bind(
         let mut listeners = Vec::new();
         for index in 0..count {
             let socket = socket(address)?;
+            // Connections inherit this. Urgent data would otherwise end every empty read at once.
+            socket.set_out_of_band_inline(true)?;
             socket.set_reuse_port(index > 0)?;
             socket.bind(&local)?;
             socket.listen(backlog)?;

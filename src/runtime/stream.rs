@@ -4,7 +4,6 @@ use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
-use std::pin::pin;
 
 use bytes::BytesMut;
 use monoio::buf::{Slice, SliceMut};
@@ -230,7 +229,7 @@ impl Stream {
         let mut socket = socket.borrow_mut();
         let result = {
             let canceller = Canceller::new();
-            let read = pin!(socket.cancelable_read(Vec::new(), canceller.handle()));
+            let read = std::pin::pin!(socket.cancelable_read(Vec::new(), canceller.handle()));
             // Declared after `read` so that it runs first: a dropped read cannot be cancelled.
             // Skipped once the runtime has ended, because monoio would panic.
             scopeguard::defer! { if driver::is_uring() { canceller.cancel(); } }

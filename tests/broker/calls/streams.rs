@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{Read, Write};
 
 use queen_runtime::BlockingStream;
+use socket2::SockRef;
 
 use super::*;
 use crate::support::client::{reset, uninterrupted};
@@ -253,15 +254,19 @@ fn pipelined_event_streams_keep_their_order() {
     });
 }
 
-/// Starts an event stream, and sends 200 parts, each once the client has read the previous one.
 fn start_long_stream(service: &Service<'_>, worker: &mut Session) -> (BlockingStream, Frame) {
     let (mut client, _) = request_events(service).into_parts();
     let call = worker.next_call();
-    for _ in 0..200 {
-        worker.send_data([part(&call, "part")]);
-        read_until(&mut client, "\"part\"");
-    }
+    send_many_parts(worker, &call, &mut client);
     (client, call)
+}
+
+/// Sends 200 parts, each once the client has read the previous one.
+fn send_many_parts(worker: &mut Session, call: &Frame, client: &mut BlockingStream) {
+    for _ in 0..200 {
+        worker.send_data([part(call, "part")]);
+        read_until(client, "\"part\"");
+    }
 }
 
 #[track_caller]
@@ -290,6 +295,13 @@ fn waiting_operations(broker: &Broker) -> Option<usize> {
     Some(count)
 }
 
+fn expect_few_operations(broker: &Broker, driver: Driver) {
+    let expected = usize::from(driver == Driver::Uring)..40;
+    eventually("fewer than 40 operations wait", || {
+        waiting_operations(broker).is_some_and(|count| expected.contains(&count))
+    });
+}
+
 #[test]
 fn long_event_stream_leaves_few_operations_in_the_kernel() {
     let (setup, certificate) = (Setup::with_shards(1), Certificate::new());
@@ -298,11 +310,21 @@ fn long_event_stream_leaves_few_operations_in_the_kernel() {
         let service = Service::on(&broker);
         let mut worker = service.worker(1);
         let _stream = start_long_stream(&service, &mut worker);
-        let expected = usize::from(setup.driver == Driver::Uring)..40;
-        eventually("fewer than 40 operations wait", || {
-            waiting_operations(&broker).is_some_and(|count| expected.contains(&count))
-        });
+        expect_few_operations(&broker, setup.driver);
     }
+}
+
+/// Unless it is inline, TCP's urgent data ends an empty read without making the socket readable.
+#[test]
+fn urgent_byte_leaves_few_operations_in_the_kernel() {
+    let setup = Setup::with_shards(1);
+    let broker = BrokerBuilder::new(setup).start();
+    let service = Service::on(&broker);
+    let mut worker = service.worker(1);
+    let (mut client, call) = start_long_stream(&service, &mut worker);
+    SockRef::from(&client.socket).send_out_of_band(b"G").unwrap();
+    send_many_parts(&mut worker, &call, &mut client);
+    expect_few_operations(&broker, setup.driver);
 }
 
 #[test]

@@ -116,6 +116,7 @@ class Client(DurableQueues):
             urls=parsed,
             get_token=token if callable(token) else None,
             token_due_at=0,
+            token_retries=0,
             tenant=tenant,
             name=name,
             tls=tls,

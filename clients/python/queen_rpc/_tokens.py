@@ -98,15 +98,17 @@ class TokenSource:
                     raise TypeError("the function must return a string")
                 self.on_token(token)
                 self.settings.token_due_at, self.error = time() + lifetime_s(token) / 2, None
+                self.settings.token_retries = max(self.attempts - 1, 0)
             except Exception as error:
                 self.retry_at = time() + self.retry_delay_s()
                 self.error = QueenError("unavailable", f"cannot get a token: {error!r}")
                 self.forget_outdated_error()
 
     def forget_outdated_error(self):
-        # A loop without an error keeps its attempts, or two loops would reset each other's backoff.
+        # Two loops must not reset each other's backoff. One without an error therefore keeps its attempts,
+        # and one with an error takes over the retries that the shared token has needed.
         if self.error and time() < self.settings.token_due_at:  # Another loop has renewed the token.
-            self.error, self.attempts, self.retry_at = None, 0, 0
+            self.error, self.attempts, self.retry_at = None, self.settings.token_retries, 0
 
     async def call_function(self):
         # `gather` returns the function's own CancelledError, which would otherwise close the client.
@@ -121,7 +123,7 @@ class TokenSource:
             await asyncio.sleep(CHECK_INTERVAL_S if self.is_due() else min(self.due_at() - time(), CHECK_INTERVAL_S))
 
     def on_accepted(self):
-        self.attempts = 0
+        self.attempts = self.settings.token_retries = 0
 
     def on_rejected(self):
         """A token that has been accepted before is replaced at once, and a new one after a delay."""

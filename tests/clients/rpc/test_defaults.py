@@ -353,6 +353,22 @@ def test_event_loops_keep_their_backoff_while_new_tokens_are_rejected(monkeypatc
     assert all(not source.is_due() and source.retry_delay_s() >= 4 for source in sources)
 
 
+def test_event_loop_whose_token_function_fails_does_not_end_the_backoff_of_another(monkeypatch):
+    monkeypatch.setattr("queen_rpc._tokens.time", lambda: 1)
+    settings = SimpleNamespace(token_due_at=0)
+    failing, working = [TokenSource(settings, lambda _: None) for _ in range(2)]
+    for _ in range(5):
+        settings.token_due_at = 0
+        for source, settings.get_token in (failing, lambda: 1 / 0), (working, lambda: "rejected"):
+            asyncio.run(source.refresh())
+        failing.on_rejected()
+    assert not failing.error and settings.token_due_at >= 1 + 4
+    working.on_accepted()
+    failing.error = QueenError("unavailable", "cannot get a token")
+    failing.on_rejected()
+    assert failing.is_due()
+
+
 def test_close_lets_a_cancelled_token_function_clean_up():
     async def main():
         async def get_token():

@@ -140,7 +140,7 @@ pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
 /// Whether two messages have the same JSON, apart from their sequence numbers and payloads.
 fn has_same_metadata(left: &Delivered, right: &Delivered) -> bool {
     let key = |message: &Delivered| {
-        (message.pushed.to_unix_us() / 1_000, message.expires_at, message.attempts)
+        (message.pushed.time().to_unix_us() / 1_000, message.expires_at, message.attempts)
     };
     key(left) == key(right) && Arc::ptr_eq(&left.partition, &right.partition)
 }
@@ -150,7 +150,7 @@ fn put_metadata(message: &Delivered, escaped_partition: &str, out: &mut BytesMut
     put(out, "\",\"partition\":\"");
     put(out, escaped_partition);
     put(out, "\",\"createdAt\":");
-    put_timestamp(out, message.pushed.to_unix_us());
+    put_timestamp(out, message.pushed.time().to_unix_us());
     put_expires_at(out, message.expires_at);
     put(out, ",\"attempts\":");
     put_number(out, u64::from(message.attempts));

@@ -84,7 +84,7 @@ fn popped() {
         sequence: 7,
         attempts: 1,
         delivery: 3,
-        pushed: MonoTime::ZERO,
+        pushed: crate::types::PushStamp::ZERO,
         payload: Bytes::from_static(payload.as_bytes()),
         expires_at: MonoTime::NEVER,
         ttl: MessageTtl::NONE,

@@ -7,6 +7,7 @@ use super::cleanup::deadlines::Entry;
 use super::keys::QueueId;
 use super::partition::LingerTotal;
 use super::queue::name_index::QueueKey;
+use crate::types::PushStamp;
 use queen_types::MonoTime;
 
 impl Shard {
@@ -57,7 +58,7 @@ impl Shard {
             assert!(rings().all(|ring| ring.queue == key));
             let indexed = rings().filter(|ring| ring.indexed_expiry < MonoTime::NEVER);
             assert_eq!(indexed.count(), queue.by_expiry.len());
-            let indexed = rings().filter(|ring| ring.indexed_age < MonoTime::NEVER);
+            let indexed = rings().filter(|ring| ring.indexed_age < PushStamp::NEVER);
             assert_eq!(indexed.count(), queue.by_age.len());
             if single_shard {
                 let length: u64 = rings().map(|ring| ring.slots.live()).sum();

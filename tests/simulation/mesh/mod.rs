@@ -7,6 +7,7 @@
 mod abandoned;
 mod broker;
 mod cleanup;
+mod clock;
 mod cores;
 mod delivery_rules;
 mod expiry;

@@ -130,7 +130,7 @@ fn check_delivered(
         "{msg:?} has attempts {}, expected {attempts}",
         delivered.attempts
     );
-    ensure!(delivered.pushed == msg.pushed, "{msg:?} changed its age");
+    ensure!(delivered.pushed.time() == msg.pushed, "{msg:?} changed its age");
     ensure!(
         delivered.delivery > msg.last_delivery,
         "{msg:?} has an old delivery number {}",

@@ -4,7 +4,7 @@ use super::unused::ExpiryPeriod;
 use crate::registry::{Pause, PopMode, QueueRegistry, SharedGroup};
 use crate::shard::partition::Cursor;
 use crate::shard::queue::{LocalQueue, QueueGroup};
-use crate::types::{Policy, Tier};
+use crate::types::{Policy, PushStamp, Tier};
 use queen_types::MonoTime;
 
 /// The rules of one queue at one time.
@@ -73,8 +73,8 @@ impl CursorRules {
     }
 
     /// When a message may be dropped, if its partition has no cursor in use.
-    pub(super) fn old_at(self, pushed: MonoTime) -> MonoTime {
-        self.idle_end(pushed, self.implicit_ms)
+    pub(super) fn old_at(self, pushed: PushStamp) -> MonoTime {
+        self.idle_end(pushed.time(), self.implicit_ms)
     }
 
     /// Whether a full queue may drop such messages: it is being read, and no group acks. A pause does

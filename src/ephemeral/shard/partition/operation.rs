@@ -1,7 +1,7 @@
 //! The arguments and results of operations on a ring (partition).
 
-use crate::types::{DropCounts, EffectiveOptions, GroupId};
-use queen_types::{MonoTime, PeerSlot};
+use crate::types::{DropCounts, EffectiveOptions, GroupId, PushStamp};
+use queen_types::PeerSlot;
 
 /// The subset of the queue options that ring operations need.
 #[derive(Clone, Copy, Debug)]
@@ -11,16 +11,16 @@ pub(crate) struct RingOptions {
     pub(crate) retry_limit: u32,
     /// The age up to which a consumed message may linger.
     pub(crate) linger_ms: u64,
-    /// Messages pushed at this time are not treated as expired, so that waiting pops can receive
+    /// Messages with this stamp are not treated as expired, so that waiting pops can receive
     /// a message with a very short TTL; see `immediate`.
-    pub(crate) arriving: MonoTime,
+    pub(crate) arriving: PushStamp,
 }
 
 impl RingOptions {
     pub(crate) fn new(
         options: &EffectiveOptions,
         linger_ms: u64,
-        arriving: MonoTime,
+        arriving: PushStamp,
     ) -> RingOptions {
         RingOptions {
             ttl_ms: options.ttl_ms,

@@ -18,7 +18,7 @@ use super::garbage::Garbage;
 use super::operation::Progress;
 use super::segmented::SegmentedDeque;
 use super::ttl_index::{BLOCK_SLOTS, TtlIndex, block_start};
-use crate::types::MessageTtl;
+use crate::types::{MessageTtl, PushStamp};
 use queen_types::MonoTime;
 
 /// Memory per message in addition to the payload: the slot and allocator overhead.
@@ -50,7 +50,7 @@ const _: () = assert!(queen_types::limits::GROUPS_MAX < u16::MAX as usize);
 #[derive(Debug)]
 pub(crate) struct Slot {
     pub(crate) payload: Bytes,
-    pub(crate) pushed: MonoTime,
+    pub(crate) pushed: PushStamp,
     pub(crate) ttl: MessageTtl,
     pub(crate) state: SlotState,
 }
@@ -180,7 +180,7 @@ impl Slots {
     }
 
     /// Appends a live message and returns its sequence number.
-    pub(crate) fn push(&mut self, payload: Bytes, pushed: MonoTime) -> u64 {
+    pub(crate) fn push(&mut self, payload: Bytes, pushed: PushStamp) -> u64 {
         self.ensure_free_slot();
         let sequence = self.tail();
         self.live += 1;
@@ -199,7 +199,7 @@ impl Slots {
         if ttl != MessageTtl::NONE {
             let slot = self.get_mut(sequence).expect("a stored message");
             slot.ttl = ttl;
-            let deadline = ttl.deadline(slot.pushed, None);
+            let deadline = ttl.deadline(slot.pushed.time(), None);
             self.ttl_index.get_or_insert_default().insert(sequence, deadline);
         }
     }
@@ -391,7 +391,7 @@ impl Slots {
         &mut self,
         sequence: u64,
         payload: Bytes,
-        pushed: MonoTime,
+        pushed: PushStamp,
         consumed_by: u16,
     ) {
         if let Some(index) = &mut self.ttl_index {
@@ -530,7 +530,7 @@ impl Slots {
         for mut from in [self.linger_floor, self.head] {
             while self.lingering.messages > 0
                 && let Some(sequence) = self.find(from.max(self.head), u64::MAX, is_lingering)
-                && self.get(sequence).is_some_and(|slot| is_old(slot.pushed))
+                && self.get(sequence).is_some_and(|slot| is_old(slot.pushed.time()))
             {
                 if *steps == 0 {
                     return Progress::OutOfSteps;
@@ -592,7 +592,7 @@ mod tests {
     fn filled(count: u64) -> Slots {
         let mut slots = Slots::new(100);
         for number in 0..count {
-            assert_eq!(slots.push(payload(), MonoTime::from_us(number)), 100 + number);
+            assert_eq!(slots.push(payload(), PushStamp(number)), 100 + number);
         }
         slots
     }
@@ -601,7 +601,7 @@ mod tests {
     fn stuck_message_does_not_grow_array() {
         let mut slots = filled(1);
         for _ in 0..100_000 {
-            let sequence = slots.push(payload(), MonoTime::ZERO);
+            let sequence = slots.push(payload(), PushStamp::ZERO);
             slots.free_live(sequence);
         }
         assert!(slots.capacity() <= 8, "{}", slots.capacity());
@@ -616,7 +616,7 @@ mod tests {
     fn lingering_is_bounded_and_freed_oldest_first() {
         let mut slots = filled(0);
         for number in 0..5_000 {
-            let sequence = slots.push(payload(), MonoTime::from_us(number));
+            let sequence = slots.push(payload(), PushStamp(number));
             assert_eq!(slots.retire(sequence, true), (10, true));
         }
         assert_eq!(slots.capacity(), LINGER_SLOTS_MAX);
@@ -661,10 +661,10 @@ mod tests {
     fn retiring_overflow_message_keeps_newer_ones() {
         let mut slots = filled(1);
         for _ in 0..64 {
-            let sequence = slots.push(payload(), MonoTime::ZERO);
+            let sequence = slots.push(payload(), PushStamp::ZERO);
             slots.free_live(sequence);
         }
-        let newest = slots.push(payload(), MonoTime::ZERO);
+        let newest = slots.push(payload(), PushStamp::ZERO);
         slots.retire(newest, true);
         assert_eq!(slots.retire(100, true).0, 10);
         assert_eq!(slots.next_stored(0), Some(newest));
@@ -676,8 +676,8 @@ mod tests {
         let mut slots = filled(3);
         slots.free_live(100);
         slots.retire(101, true);
-        slots.revive(100, payload(), MonoTime::ZERO, 0);
-        slots.revive(101, payload(), MonoTime::ZERO, 0);
+        slots.revive(100, payload(), PushStamp::ZERO, 0);
+        slots.revive(101, payload(), PushStamp::ZERO, 0);
         assert_eq!(slots.live(), 3);
         assert_eq!(slots.oldest_live(), Some(100));
         slots.check();

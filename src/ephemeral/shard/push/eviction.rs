@@ -1,6 +1,6 @@
 //! Evicts from a full `dropOldest` queue, in push order across all partitions.
 //!
-//! Each shard publishes the push time of its oldest message. A push evicts for itself while the oldest
+//! Each shard publishes the stamp of its oldest message. A push evicts for itself while the oldest
 //! of all is local. Otherwise it is stored beyond the queue's limits, and only its reply waits, in the
 //! queue's [`Overdraft`]. It is never retried. A batch that is larger than the queue always takes this
 //! path, and its own oldest messages are evicted last.
@@ -19,7 +19,9 @@ use crate::shard::cleanup::expiry::SLICE_INTERVAL_MS;
 use crate::shard::event::Event;
 use crate::shard::keys::QueueId;
 use crate::shard::queue::lifecycle::RingOutcome;
-use crate::types::{Amount, EvictionTurn, Overdraft, Policy, Reply, ShardMessage, StoredPush};
+use crate::types::{
+    Amount, EvictionTurn, Overdraft, Policy, PushStamp, Reply, ShardMessage, StoredPush,
+};
 use queen_types::MonoTime;
 use queen_types::limits::SHARD_STALL_MS;
 
@@ -162,10 +164,11 @@ impl Shard {
         let Some((pushed_at, ring)) = local.oldest() else {
             return false;
         };
-        let next_here = local.by_age.second_time();
+        let next_here = local.by_age.second_key();
         let elsewhere = local.shared.oldest_elsewhere(self.settings.shard).map(|(_, at)| at);
-        let is_next = |at| {
-            at <= next_here && (at < superseded_before || elsewhere.is_none_or(|other| at <= other))
+        let is_next = |at: PushStamp| {
+            at <= next_here
+                && (at.time() < superseded_before || elsewhere.is_none_or(|other| at <= other))
         };
         if *steps == 0 || !is_next(pushed_at) {
             return false;
@@ -198,13 +201,13 @@ impl Shard {
         (is_older && local.is_indexed_by_age()).then_some(shard)
     }
 
-    /// Publishes the push time of the oldest local message, if the queue tracks it.
+    /// Publishes the stamp of the oldest local message, if the queue tracks it.
     pub(crate) fn publish_oldest(&mut self, queue: QueueId) {
         let local = &self.queues[queue];
         if local.shared.tracks_oldest() {
             let oldest = local.oldest().map(|(pushed_at, _)| pushed_at);
             // During a sweep, this shard may have older messages than any other.
-            let oldest = if local.is_indexed_by_age() { oldest } else { Some(MonoTime::ZERO) };
+            let oldest = if local.is_indexed_by_age() { oldest } else { Some(PushStamp::ZERO) };
             local.shared.set_oldest(self.settings.shard, oldest);
         }
     }

@@ -64,7 +64,7 @@ impl Shard {
         while let Some(queue) = queue
             && let Some(newest) = messages.as_slice().last()
             && let Some(&oldest) = self.queues[queue].groups[offer.group].waiters.first()
-            && oldest.since() <= newest.pushed
+            && oldest.since() <= newest.pushed.time()
         {
             let waiter = self.unpark(event.now, oldest).expect("waiter is parked");
             let batch: Vec<Delivered> = messages.by_ref().take(waiter.batch as usize).collect();

@@ -255,7 +255,7 @@ impl Shard {
         }
         let payloads = std::mem::take(&mut push.payloads);
         let mut result = Pushed::without_ttl(payloads.len() as u32);
-        let pushed = event.now.max(self.last_push.next_us());
+        let pushed = self.last_push.next(event.now);
         self.last_push = pushed;
         // Free some discarded messages, so that producers cannot outpace the background cleanup.
         self.garbage.free(2 * payloads.len());
@@ -271,11 +271,11 @@ impl Shard {
             push.ttls_ms.iter().zip(ring.slots.tail() - u64::from(result.count)..)
         {
             let ttl_ms = self.registry.config().clamp_ttl(ttl_ms);
-            ring.slots.set_ttl(sequence, MessageTtl::new(pushed, ttl_ms));
+            ring.slots.set_ttl(sequence, MessageTtl::new(pushed.time(), ttl_ms));
             lowest_ttl_ms = lower_limit(lowest_ttl_ms, ttl_ms);
         }
         if let Some(ttl_ms) = lowest_ttl_ms {
-            result.expires_at = pushed.ttl_deadline(ttl_ms);
+            result.expires_at = pushed.time().ttl_deadline(ttl_ms);
             self.arriving = (ttl_ms < DEADLINE_RESOLUTION_MS).then_some(key);
             self.overhead.update_ring(&self.queues[queue].shared, ring);
         }

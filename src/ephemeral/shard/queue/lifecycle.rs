@@ -17,7 +17,7 @@ use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::{Changes, Ring, RingOptions, SlotState};
 use crate::shard::{QueueEvent, Shard};
-use crate::types::{DropCounts, GroupId, QueueRef};
+use crate::types::{DropCounts, GroupId, PushStamp, QueueRef};
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestError, TenantId, limits};
 
 /// The result of [`Shard::with_ring`].
@@ -396,7 +396,7 @@ impl Shard {
     }
 
     pub(crate) fn ring_options(&self, queue: QueueId) -> RingOptions {
-        let arriving = self.arriving.map_or(MonoTime::NEVER, |_| self.last_push);
+        let arriving = self.arriving.map_or(PushStamp::NEVER, |_| self.last_push);
         RingOptions::new(self.options(queue), self.settings.linger_ms, arriving)
     }
 

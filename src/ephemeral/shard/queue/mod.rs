@@ -21,7 +21,7 @@ use super::keys::{RingId, RingRef, WaiterId};
 use super::partition::{Cursor, Ring};
 use super::traffic::LocalTraffic;
 use crate::registry::{GroupScope, QueueRemoved, SharedGroup, SharedQueue};
-use crate::types::{EffectiveOptions, GroupId, Policy, QueueRef};
+use crate::types::{EffectiveOptions, GroupId, Policy, PushStamp, QueueRef};
 use queen_types::{MonoTime, PartitionBacklog};
 
 /// A consumer group's state across the local partitions, used by wildcard pops (those that name no
@@ -119,10 +119,10 @@ pub(crate) struct LocalQueue {
     pub(crate) group_replacements: u32,
     /// The rings in which a TTL or an abandoned cursor will let a push free messages, by a lower
     /// bound on that time. It is zero if a cursor can skip.
-    pub(crate) by_expiry: RingIndex,
-    /// The rings whose oldest message a full queue may drop, by its push time: all of them with
+    pub(crate) by_expiry: RingIndex<MonoTime>,
+    /// The rings whose oldest message a full queue may drop, by its stamp: all of them with
     /// `dropOldest`, and otherwise the unattended ones.
-    pub(crate) by_age: RingIndex,
+    pub(crate) by_age: RingIndex<PushStamp>,
     /// The `version` of the last reset or overflow policy change. `by_age` is complete once all
     /// rings have reached it.
     pub(crate) by_age_version: u64,
@@ -212,8 +212,8 @@ impl LocalQueue {
     #[inline]
     pub(crate) fn index_by_age(&mut self, key: RingId, ring: &mut Ring) {
         let oldest = match self.options.policy {
-            Policy::Reject if !ring.is_unattended => MonoTime::NEVER,
-            _ => ring.oldest_pushed().unwrap_or(MonoTime::NEVER),
+            Policy::Reject if !ring.is_unattended => PushStamp::NEVER,
+            _ => ring.oldest_pushed().unwrap_or(PushStamp::NEVER),
         };
         let before = std::mem::replace(&mut ring.indexed_age, oldest);
         if before != oldest {
@@ -221,8 +221,8 @@ impl LocalQueue {
         }
     }
 
-    /// Returns the push time and ring of the oldest local message, if it is known.
-    pub(crate) fn oldest(&self) -> Option<(MonoTime, RingId)> {
+    /// Returns the stamp and ring of the oldest local message, if it is known.
+    pub(crate) fn oldest(&self) -> Option<(PushStamp, RingId)> {
         self.by_age.first().filter(|_| self.is_indexed_by_age())
     }
 
@@ -248,9 +248,7 @@ impl LocalQueue {
                 group: slowest.map(|cursor| Arc::clone(self.groups[cursor.id].name())),
             };
             // A stopped group may have few messages in each partition, but they are old.
-            let age_s = ring
-                .oldest_pushed()
-                .map_or(0, |at| now.as_us().saturating_sub(at.as_us()) / 1_000_000);
+            let age_s = ring.oldest_pushed().map_or(0, |at| now.since(at.time()).as_secs());
             let fill = (backlog.messages as f64 / self.options.max_length as f64)
                 .max(ring.slots.live_bytes() as f64 / self.options.max_bytes as f64);
             self.shared.report_backlog(shard, fill * (1 + age_s) as f64, backlog);

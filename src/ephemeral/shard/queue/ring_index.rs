@@ -3,40 +3,51 @@
 use std::collections::BTreeSet;
 
 use crate::shard::keys::RingId;
+use crate::types::PushStamp;
 use queen_types::MonoTime;
 
-type Entry = (MonoTime, RingId);
+pub(crate) trait IndexKey: Copy + Ord {
+    /// Stands for no entry.
+    const NONE: Self;
+}
+
+impl IndexKey for MonoTime {
+    const NONE: Self = MonoTime::NEVER;
+}
+
+impl IndexKey for PushStamp {
+    const NONE: Self = PushStamp::NEVER;
+}
 
 /// The earliest entry is stored inline, so a queue with one ring needs no tree.
 #[derive(Debug, Default)]
-pub(crate) struct RingIndex {
+pub(crate) struct RingIndex<K> {
     /// `None` only if `rest` is empty.
-    first: Option<Entry>,
-    rest: BTreeSet<Entry>,
+    first: Option<(K, RingId)>,
+    rest: BTreeSet<(K, RingId)>,
 }
 
-impl RingIndex {
-    pub(crate) fn first(&self) -> Option<Entry> {
+impl<K: IndexKey> RingIndex<K> {
+    pub(crate) fn first(&self) -> Option<(K, RingId)> {
         self.first
     }
 
-    /// The time of the entry after the first, or `NEVER`.
-    pub(crate) fn second_time(&self) -> MonoTime {
-        self.rest.first().map_or(MonoTime::NEVER, |&(at, _)| at)
+    pub(crate) fn second_key(&self) -> K {
+        self.rest.first().map_or(K::NONE, |&(key, _)| key)
     }
 
     pub(crate) fn len(&self) -> usize {
         usize::from(self.first.is_some()) + self.rest.len()
     }
 
-    /// Moves a ring's entry from one time to another. `NEVER` stands for no entry.
-    pub(crate) fn update(&mut self, ring: RingId, from: MonoTime, to: MonoTime) {
+    /// Moves a ring's entry from one key to another.
+    pub(crate) fn update(&mut self, ring: RingId, from: K, to: K) {
         if self.first == Some((from, ring)) {
             self.first = self.rest.pop_first();
-        } else if from < MonoTime::NEVER {
+        } else if from != K::NONE {
             self.rest.remove(&(from, ring));
         }
-        if to < MonoTime::NEVER {
+        if to != K::NONE {
             let entry = (to, ring);
             if let Some(first) = self.first {
                 self.rest.insert(first.max(entry));

@@ -92,7 +92,7 @@ impl Shard {
             return;
         };
         let count = messages.len() as u64;
-        let wait_us = now.as_us().saturating_sub(sample.pushed.as_us());
+        let wait_us = now.as_us().saturating_sub(sample.pushed.time().as_us());
         self.statistics.popped += count;
         let traffic = self.traffic_mut(now, key);
         traffic.popped += count;

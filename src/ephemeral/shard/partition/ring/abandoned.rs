@@ -4,7 +4,7 @@
 //! message as if it were evicted, so the cursor stays and the loss is counted.
 
 use super::{Changes, Progress, Ring, SlotState};
-use crate::types::Shortage;
+use crate::types::{PushStamp, Shortage};
 use queen_types::MonoTime;
 
 /// The state of a ring that had abandoned cursors at its last review.
@@ -97,16 +97,16 @@ impl Ring {
         Progress::Finished
     }
 
-    /// Drops the messages whose push time `is_old`.
+    /// Drops the messages whose stamp `is_old`.
     pub(crate) fn drop_old(
         &mut self,
-        is_old: impl Fn(MonoTime) -> bool,
+        is_old: impl Fn(PushStamp) -> bool,
         steps: &mut usize,
         changes: &mut Changes,
     ) {
         while *steps > 0 && self.oldest_pushed().is_some_and(&is_old) {
             *steps = steps.saturating_sub(self.removal_steps());
-            let sequence = self.slots.oldest_live().expect("it has a push time");
+            let sequence = self.slots.oldest_live().expect("it has a stamp");
             self.drop_live(sequence, changes);
             changes.dropped.abandoned += 1;
         }

@@ -28,7 +28,7 @@ use super::leases::Lease;
 use super::operation::{Changes, Progress, RingOptions, TakeLimits, TakeParams};
 use super::slots::{LingerTotal, Slot, SlotState, Slots};
 use crate::shard::keys::QueueId;
-use crate::types::{AckOutcome, AckStatus, Delivered, GroupId};
+use crate::types::{AckOutcome, AckStatus, Delivered, GroupId, PushStamp};
 use queen_types::MonoTime;
 
 /// Removing a message updates every group. It costs one extra step per this many groups.
@@ -87,8 +87,8 @@ pub(crate) struct Ring {
     pub(crate) touched: MonoTime,
     /// The time of the ring's current entry in the deadline queue.
     pub(crate) armed: Option<MonoTime>,
-    /// The time of the ring's entry in `LocalQueue::by_age`, or `NEVER`.
-    pub(crate) indexed_age: MonoTime,
+    /// The key of the ring's entry in `LocalQueue::by_age`, or `NEVER`.
+    pub(crate) indexed_age: PushStamp,
 }
 
 /// The counters needed to restore an empty ring after hibernation.
@@ -124,7 +124,7 @@ impl Ring {
             reset_below: base,
             touched: MonoTime::ZERO,
             armed: None,
-            indexed_age: MonoTime::NEVER,
+            indexed_age: PushStamp::NEVER,
         }
     }
 
@@ -171,7 +171,7 @@ impl Ring {
         1 + self.cursors.awake_count() / GROUPS_PER_REMOVAL_STEP
     }
 
-    pub(crate) fn push(&mut self, payloads: Vec<Bytes>, pushed: MonoTime) {
+    pub(crate) fn push(&mut self, payloads: Vec<Bytes>, pushed: PushStamp) {
         let count = payloads.len() as u64;
         self.slots.reserve(payloads.len());
         for payload in payloads {
@@ -464,7 +464,7 @@ impl Ring {
                 continue;
             }
             let live = slot.state != SlotState::Lingering;
-            if !live && slot.pushed.after_ms(ring_options.linger_ms) <= now {
+            if !live && slot.pushed.time().after_ms(ring_options.linger_ms) <= now {
                 *steps -= 1;
                 self.slots.free_lingering(sequence);
                 self.cursor(take.group).redeliveries.extend(pending);
@@ -644,9 +644,9 @@ impl Ring {
         changes.released_bytes += self.slots.free_live(sequence);
     }
 
-    /// Returns the push time of the oldest live message.
+    /// Returns the stamp of the oldest live message.
     #[inline]
-    pub(crate) fn oldest_pushed(&mut self) -> Option<MonoTime> {
+    pub(crate) fn oldest_pushed(&mut self) -> Option<PushStamp> {
         let sequence = self.slots.oldest_live()?;
         self.slots.get(sequence).map(|slot| slot.pushed)
     }

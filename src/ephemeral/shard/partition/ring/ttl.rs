@@ -7,7 +7,7 @@
 use super::{Changes, Progress, Ring, RingOptions};
 use crate::shard::partition::slots::{Slot, SlotState};
 use crate::shard::partition::ttl_index::BLOCK_SLOTS;
-use crate::types::MessageTtl;
+use crate::types::{MessageTtl, PushStamp};
 use queen_types::MonoTime;
 
 impl Ring {
@@ -15,13 +15,13 @@ impl Ring {
     pub(crate) fn deadline(
         &self,
         options: RingOptions,
-        pushed: MonoTime,
+        pushed: PushStamp,
         ttl: MessageTtl,
     ) -> MonoTime {
-        if pushed < self.expired_before {
+        if pushed.time() < self.expired_before {
             return MonoTime::ZERO;
         }
-        ttl.deadline(pushed, options.ttl_ms)
+        ttl.deadline(pushed.time(), options.ttl_ms)
     }
 
     #[inline]
@@ -77,7 +77,11 @@ impl Ring {
             *steps = steps.saturating_sub(BLOCK_SLOTS as usize * self.removal_steps());
             let mut next = MonoTime::NEVER;
             for sequence in start..start + BLOCK_SLOTS {
-                match self.slots.get(sequence).map(|slot| slot.ttl.deadline(slot.pushed, None)) {
+                match self
+                    .slots
+                    .get(sequence)
+                    .map(|slot| slot.ttl.deadline(slot.pushed.time(), None))
+                {
                     Some(deadline) if deadline <= now => self.expire(sequence, changes),
                     Some(deadline) => next = next.min(deadline),
                     None => {}
@@ -103,7 +107,7 @@ impl Ring {
         options: RingOptions,
         changes: &mut Changes,
     ) -> u32 {
-        let is_due = |slot: &Slot| self.is_expired(slot.pushed, options, slot);
+        let is_due = |slot: &Slot| self.is_expired(slot.pushed.time(), options, slot);
         let arrivals = self.slots.tail() - count..self.slots.tail();
         let due = Vec::from_iter(
             arrivals.filter(|&sequence| self.slots.get(sequence).is_some_and(is_due)),

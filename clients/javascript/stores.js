@@ -1,5 +1,6 @@
 // The operations of `client.kv` and `client.ephemeral`.
 
+import { ephemeralAck } from "./acks.js";
 import { checkNames, segment } from "./http.js";
 import { BOOLEAN, COUNT, DURATION, STRING } from "./options.js";
 import { checkReceived } from "./payloads.js";
@@ -50,7 +51,7 @@ export function ephemeralQueues(http, work) {
       return checkReceived(await get("pop", POP_OPTIONS, options, queue)).messages;
     },
     async ack(queue, messages, options = {}) {
-      const acks = messages.map(({ id, attempts }) => ({ id, attempts, status: options.status }));
+      const acks = messages.map((message) => ephemeralAck(message, options.status ?? "completed"));
       const body = { queue, group: options.group, acks };
       return (await call("POST", "ack", { known: { group: STRING, status: STRING }, body }, options)).results;
     },

@@ -1,7 +1,7 @@
 // Runs a handler for each job of a queue. docs/reference/jobs.md has the rules.
 // A *failure* is the fields of a negative ack.
 
-import { SharedAcks } from "./acks.js";
+import { SharedAcks, ephemeralAck } from "./acks.js";
 import { ApplicationError, PermanentError, QueenError, closedError } from "./errors.js";
 import { isOutage, segment } from "./http.js";
 import { checkReceived } from "./payloads.js";
@@ -29,6 +29,8 @@ const SUSPECT_EXPIRED_LEASES = 2;
 const CANCEL_TIMEOUT_MS = 1000;
 // A longer `setTimeout` would fire at once.
 const TIMER_MAX_MS = 2 ** 31 - 1;
+// An ephemeral worker remembers this many completed jobs, for redeliveries that wait behind other partitions.
+const COMPLETED_IDS_MIN = 1000;
 const ERROR_LENGTH_MAX = 1000;
 const RETRY = { status: "retry" };
 
@@ -211,34 +213,58 @@ class Worker {
   }
 }
 
-/** Each message takes a slot. */
+/** A lease cannot be extended, so a message can be delivered again while its job runs, or after it has ended. */
 export class EphemeralWorker extends Worker {
+  #acks = new SharedAcks((acks) => this.#sendAcks(acks));
+  /** By id, each message whose job has not ended, with the `attempts` of its newest delivery. */
+  #running = new Map();
+  #completed = new Set();
+  // A new iterator would have to skip the deleted ids each time.
+  #oldestCompleted = this.#completed.values();
+  // Each slot can complete one job while an ack is in flight, and another during the pop that crosses it.
+  #completedMax = COMPLETED_IDS_MIN + 2 * this.options.concurrency;
+
   popTarget(batch) {
     return { path: "/api/v1/ephemeral/pop", query: { queue: this.queue, group: this.options.group, batch } };
   }
 
   dispatch(messages) {
-    for (const message of messages) this.occupy(message, ({ controller }) => this.#runJob(message, controller));
+    for (const message of messages) {
+      if (this.#completed.has(message.id)) this.occupy(message, () => this.release(message));
+      else if (this.#running.has(message.id)) this.#running.get(message.id).attempts = message.attempts;
+      else this.occupy(message, ({ controller }) => this.#runJob(message, controller));
+    }
   }
 
-  async #runJob({ payload, partition, id, attempts }, controller) {
+  /** Acks a message as failed, unless its job has completed. Resolves to whether the lease was lost. */
+  release(message) {
+    return this.#acks.send(ephemeralAck(message, this.#completed.has(message.id) ? "completed" : "failed"));
+  }
+
+  async #runJob(message, controller) {
+    const { payload, partition, id, attempts } = message;
     const job = { payload, partition, key: id, attempt: attempts, signal: controller.signal };
+    this.#running.set(id, message);
     const mayStart = await this.isolation.enter(job, () => this.isStopping);
     const failure = mayStart ? await this.runQueenHandler(job, controller) : RETRY;
     this.isolation.leave(job);
+    // This precedes the ack, because the retry of a failure can arrive before the ack's response.
+    this.#running.delete(id);
     this.failures = failure ? this.failures + 1 : 0;
     // Without dead letters, only completing a job ends its retries.
-    const status = failure && failure.status !== "dlq" ? "failed" : "completed";
+    if (!failure || failure.status === "dlq") this.#completed.add(id);
+    if (this.#completed.size > this.#completedMax) this.#completed.delete(this.#oldestCompleted.next().value);
     // `close` releases the jobs that it cancels.
-    if (job.signal.reason?.code !== "closed") await this.release({ id, attempts }, status);
+    if (job.signal.reason?.code === "closed") return;
+    const isLost = await this.release(message);
+    if (isLost) this.report("cancelled", `lost the lease of job ${id}; raise the queue's leaseSeconds`);
   }
 
-  async release({ id, attempts }, status = "failed") {
-    const body = { queue: this.queue, group: this.options.group, acks: [{ id, attempts, status }] };
+  async #sendAcks(acks) {
+    const body = { queue: this.queue, group: this.options.group, acks };
     const history = {};
     const { results } = await this.send("POST", "/api/v1/ephemeral/ack", { body, history });
-    if (results[0].outcome !== "unknown" || history.unknown) return;
-    this.report("cancelled", `lost the lease of job ${id}; raise the queue's leaseSeconds`);
+    return results.map(({ outcome }) => outcome === "unknown" && !history.unknown);
   }
 }
 
@@ -248,7 +274,8 @@ const toAck = (message) => Object.fromEntries(ACK_FIELDS.map((name) => [name, me
 /** The messages that a pop has taken from one partition are a batch, which runs in order in one slot. */
 export class DurableWorker extends Worker {
   #leaseSeconds = Math.ceil((this.options.leaseMs ?? 30_000) / 1000);
-  #acks = new SharedAcks(this);
+  // Failures are sent alone, because the broker treats several in one request as a failed batch.
+  #completions = new SharedAcks((acks) => this.#sendCompletions(acks));
 
   popTarget(partitions) {
     const query = { consumerGroup: this.options.group, subscriptionMode: "all", leaseSeconds: this.#leaseSeconds };
@@ -340,7 +367,7 @@ export class DurableWorker extends Worker {
 
   /** Returns false if the ack is rejected. Throws if the writes are. */
   async #commit(writes, message) {
-    const { isAcked, ...history } = writes.length ? {} : await this.#acks.complete(toAck(message));
+    const { isAcked, ...history } = writes.length ? {} : await this.#completions.send(toAck(message));
     if (isAcked) return true;
     // An ack that has failed in a shared request is repeated alone, so that any error is this job's own.
     const acks = [{ type: "ack", ...toAck(message) }];
@@ -354,6 +381,15 @@ export class DurableWorker extends Worker {
       else this.report("outcome_unknown", `outcome_unknown: job ${key} was either committed or will run again`);
       return false;
     }
+  }
+
+  /** Resolves to `isAcked` for each ack, with `unknown` as in the `history` of `Http.send`. */
+  async #sendCompletions(acknowledgments) {
+    const request = { body: { acknowledgments }, history: {} };
+    // Any of the acks may have caused an error.
+    const results = await this.send("POST", "/api/v1/ack/batch", request).catch(() => null);
+    // Success includes a no-op: the lease is still held, and an earlier attempt has completed the job.
+    return acknowledgments.map((_, index) => ({ isAcked: results?.[index]?.success, ...request.history }));
   }
 
   #reportLostLease(key) {

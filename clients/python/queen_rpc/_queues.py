@@ -7,7 +7,7 @@ from urllib.parse import quote
 from ._http import API, TIMEOUT_S, Request, check_names, milliseconds, present, segment
 from ._protocol import QueenError
 from ._transaction import Commit, EphemeralJob, Job, Transaction, push_item, put_operation, schedule_operation
-from ._workers import DurableWorker, EphemeralWorker, Worker, ephemeral_acks
+from ._workers import DurableWorker, EphemeralWorker, Worker, ephemeral_ack
 
 Object = dict[str, Any]
 
@@ -212,7 +212,8 @@ class EphemeralQueues(Routes):
         timeout: float = TIMEOUT_S,
     ) -> list[Object]:
         """Completes messages from `pop`, or returns them to the queue if `status` is "failed" or "retry"."""
-        body = ephemeral_acks(queue, messages, group, status)
+        check_names(queue=queue, **present(group=group))
+        body = present(queue=queue, acks=[ephemeral_ack(message, status) for message in messages], group=group)
         return (await self._send("POST", "ephemeral/ack", timeout, body))["results"]
 
     async def configure(self, queue: str, options: Object, *, timeout: float = TIMEOUT_S) -> Object:

@@ -5,6 +5,7 @@ durable partition, or a single ephemeral message. A *failure* is the fields of a
 """
 
 import asyncio
+from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
@@ -15,7 +16,7 @@ from time import monotonic
 
 from ._acks import SharedAcks
 from ._handler import JobHandler, call_in_thread, check_concurrency
-from ._http import API, OUTAGE_CODES, Request, check_names, present, segment
+from ._http import API, OUTAGE_CODES, Request, present, segment
 from ._members import CLOSE_TIMEOUT_S, Consumer
 from ._protocol import ApplicationError, PermanentError, QueenError, clamp, fail, log
 from ._service import describe, ends_process
@@ -42,6 +43,8 @@ RETRY_LIMIT = 20
 SUSPECT_EXPIRED_LEASES = 2
 # A cancelled handler that still runs after this time is reported.
 CANCEL_TIMEOUT_S = 1
+# An ephemeral worker remembers this many completed jobs, for redeliveries that wait behind other partitions.
+COMPLETED_IDS_MIN = 1000
 ERROR_CHARACTERS_MAX = 1000
 RETRY = {"status": "retry"}
 BLOCKED_WRITE_CODES = "kv_quota_exceeded", "timers_quota_exceeded", "kv_disabled", "timers_disabled"
@@ -68,10 +71,10 @@ def unless_unsupported():
             raise
 
 
-def ephemeral_acks(queue, messages, group, status):
-    check_names(queue=queue, **present(group=group))
-    acks = [{"id": message["id"], "attempts": message["attempts"], "status": status} for message in messages]
-    return present(queue=queue, acks=acks, group=group)
+def ephemeral_ack(message, status):
+    """A success completes the message whichever delivery it came from. A failure must not end a later lease."""
+    ack = {"id": message["id"], "status": status}
+    return ack if status == "completed" else ack | {"attempts": message["attempts"]}
 
 
 def describe_job(job):
@@ -272,13 +275,28 @@ class Worker(Consumer):
 
 
 class EphemeralWorker(Worker):
+    """A lease cannot be extended, so a message can be delivered again while its job runs, or after it has ended."""
+
+    def __init__(self, connection, queue, handler, concurrency, group, blocking, timeout):
+        super().__init__(connection, queue, handler, concurrency, group, blocking, timeout)
+        self._acks = SharedAcks(self._send_acks)
+        self._deliveries = {}  # By id, the newest delivery of each message whose job has not ended.
+        self._completed = OrderedDict()  # An ordered set of ids.
+        # Each slot can complete one job while an ack is in flight, and another during the pop that crosses it.
+        self._completed_max = COMPLETED_IDS_MIN + 2 * self._concurrency
+
     def _pop_request(self, slots, wait):
         query = {"queue": self._queue, "group": self._group, "batch": slots}
         return Request("GET", f"{API}/ephemeral/pop", query=query, is_idempotent=True, wait=wait)
 
     def _dispatch(self, messages):
         for message in messages:
-            self._start_batch(self._run_job(message))
+            if message["id"] in self._completed:
+                self._start_batch(self._acks.send(ephemeral_ack(message, "completed")))
+                continue
+            if message["id"] not in self._deliveries:
+                self._start_batch(self._run_job(message))
+            self._deliveries[message["id"]] = message
 
     async def _run_job(self, message):
         job = EphemeralJob(message["payload"], partition=message["partition"], key=message["id"])
@@ -288,14 +306,25 @@ class EphemeralWorker(Worker):
             failure = await self._handle(job) if may_start else RETRY
         finally:
             self._isolation.leave(job)
+            # This precedes the ack, because the retry of a failure can arrive before the ack's response.
+            newest = self._deliveries.pop(message["id"])
         self._failures = self._failures + 1 if failure else 0
         # Without dead letters, only completing a job ends its retries.
         status = "failed" if failure and failure["status"] != "dlq" else "completed"
-        body = ephemeral_acks(self._queue, [message], self._group, status)
-        request = Request("POST", f"{API}/ephemeral/ack", body, is_idempotent=True)
-        [result] = (await self._send(request))["results"]
-        if result["outcome"] == "unknown" and not request.may_have_run:
+        if status == "completed":
+            self._completed[message["id"]] = None
+            if len(self._completed) > self._completed_max:
+                self._completed.popitem(last=False)
+        is_lost = await self._acks.send(ephemeral_ack(newest, status))
+        if is_lost:
             log.warning("%r: lost the lease of job %s; raise the queue's leaseSeconds", self._queue, job.key)
+
+    async def _send_acks(self, acks):
+        """Returns for each ack whether its lease was lost."""
+        body = present(queue=self._queue, acks=acks, group=self._group)
+        request = Request("POST", f"{API}/ephemeral/ack", body, is_idempotent=True)
+        results = (await self._send(request))["results"]
+        return [result["outcome"] == "unknown" and not request.may_have_run for result in results]
 
 
 class DurableWorker(Worker):
@@ -303,7 +332,8 @@ class DurableWorker(Worker):
         if not 0 < lease < inf:
             raise ValueError("lease must be a positive number of seconds")
         self._lease_s = ceil(lease)
-        self._acks = SharedAcks(self._send)
+        # Failures are sent alone, because the broker treats several in one request as a failed batch.
+        self._completions = SharedAcks(self._send_completions)
         super().__init__(connection, queue, handler, concurrency, group, blocking, timeout)
 
     def _pop_request(self, slots, wait):
@@ -392,7 +422,7 @@ class DurableWorker(Worker):
 
     async def _commit(self, writes, ack):
         """Returns False if the ack is rejected. Raises an error if the writes are."""
-        is_acked, may_have_run = (False, False) if writes else await self._acks.complete(ack)
+        is_acked, may_have_run = (False, False) if writes else await self._completions.send(ack)
         if is_acked:
             return True
         # An ack that has failed in a shared request is repeated alone, so that any error is this job's own.
@@ -405,6 +435,15 @@ class DurableWorker(Worker):
         if commit.is_applied(response):
             return True
         return await self._commit([], ack)  # Its once marker exists.
+
+    async def _send_completions(self, acks):
+        """Returns for each ack whether it has succeeded, and whether an attempt with an unknown outcome was made."""
+        request = Request("POST", f"{API}/ack/batch", {"acknowledgments": acks}, is_idempotent=True)
+        accepted = set()
+        with suppress(Exception):  # Any of the acks may have caused it.
+            # This includes a no-op: the lease is still held, and an earlier attempt has completed the job.
+            accepted = {result["index"] for result in await self._send(request) if result["success"]}
+        return [(index in accepted, request.may_have_run) for index in range(len(acks))]
 
     async def _release(self, ack):
         """Returns a message and the rest of its batch to the queue, without spending a retry."""

@@ -192,6 +192,9 @@ class Proxy(socketserver.ThreadingTCPServer):
         self.blocked = None
         # Requests that match wait until this is reset.
         self.held = None
+        # Responses that contain these bytes wait until this is reset.
+        self.held_response = b""
+        self.has_held_response = False
         # These names are changed in requests, so that the broker rejects them as an older one does.
         self.unknown_fields = ()
         # These bytes are changed in responses, as if the broker did not send them.
@@ -233,6 +236,9 @@ class Proxy(socketserver.ThreadingTCPServer):
                     time.sleep(0.1)
             for field in self.unknown_fields if source is client else ():
                 data = data.replace(field, field[::-1])
+            while source is broker and (text := self.held_response) and text in data:
+                self.has_held_response = True
+                time.sleep(0.03)
             if source is broker and self.garbled:
                 data = data.replace(self.garbled, self.garbled[::-1])
             if source is broker and (loss := self.pending_loss) and re.search(loss[0], request) and loss[1] in data:

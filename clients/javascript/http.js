@@ -64,13 +64,40 @@ async function exchange(fetch, broker, { token, tenant }, { method, path, body, 
   }
 }
 
+/** Limits the requests in progress. */
+export class RequestLimit {
+  #max;
+  #inProgress = 0;
+  /** The functions that resume the requests that wait, oldest first. */
+  #waiters = new Set();
+
+  constructor(max) {
+    this.#max = max;
+  }
+
+  async run(attempt, deadline, signal) {
+    if (this.#inProgress < this.#max) this.#inProgress++;
+    else {
+      let resume;
+      const resumed = new Promise((resolve) => (resume = resolve));
+      this.#waiters.add(resume);
+      await within(deadline - RETRY_TIME_MIN_MS - performance.now(), resumed, [signal]).catch(() => {});
+      const hasSlot = !this.#waiters.delete(resume);
+      if (!hasSlot) throw new QueenError("unavailable", `not sent, because ${this.#max} requests are in progress`);
+    }
+    return attempt().finally(() => {
+      const [resumeNext] = this.#waiters;
+      if (this.#waiters.delete(resumeNext)) resumeNext();
+      else this.#inProgress--;
+    });
+  }
+}
+
 export class Http {
   /** The promise of each request in progress that is not a GET. */
   #writes = new Set();
   #closed = new AbortController();
-  #freeSlots = REQUESTS_MAX;
-  /** The functions that resume the requests that wait for a slot, oldest first. */
-  #waiters = new Set();
+  #limit = new RequestLimit(REQUESTS_MAX);
 
   constructor(connection, tls) {
     this.connection = connection;
@@ -89,6 +116,7 @@ export class Http {
    * - `acceptsText`: the response need not be JSON.
    * - `waitMs`: the duration of a long poll, which is added to the timeouts.
    * - `shouldRetry(error)`: replaces the timeout and the rules for repeating the request.
+   * - `limit`: replaces the client's `RequestLimit`.
    * - `history`: an object whose `unknown` is set to the error of an attempt that may have run.
    * - `read`: the key of a `kv.get`, which is added to its error so that a worker can wait for it.
    */
@@ -118,16 +146,15 @@ export class Http {
     this.#closed.abort(closedError());
   }
 
-  async #repeat(request, { timeoutMs, canResend, shouldRetry, history = {}, read }) {
+  async #repeat(request, { timeoutMs, canResend, shouldRetry, limit = this.#limit, history = {}, read }) {
     this.fetch ??= platform.createFetch(this.tls, this.#closed.signal);
     const fetch = await this.fetch;
     const deadline = shouldRetry ? Infinity : performance.now() + (timeoutMs ?? TIMEOUT_MS) + request.waitMs;
     const attempt = () => this.#attempt(fetch, request, deadline);
-    // A long poll would keep others waiting, and a worker must be able to extend its leases.
-    const needsSlot = !request.waitMs && !shouldRetry;
     for (const backoff = new Backoff(); ; ) {
       try {
-        return await (needsSlot ? this.#inSlot(attempt, deadline, request.signals[0]) : attempt());
+        // A long poll would keep others waiting.
+        return await (request.waitMs ? attempt() : limit.run(attempt, deadline, request.signals[0]));
       } catch (error) {
         for (const signal of request.signals) signal?.throwIfAborted();
         if (error.code === "outcome_unknown") history.unknown = error;
@@ -140,23 +167,6 @@ export class Http {
         await sleep(delayMs, request.signals);
       }
     }
-  }
-
-  async #inSlot(attempt, deadline, signal) {
-    if (this.#freeSlots) this.#freeSlots--;
-    else {
-      let resume;
-      const resumed = new Promise((resolve) => (resume = resolve));
-      this.#waiters.add(resume);
-      await within(deadline - RETRY_TIME_MIN_MS - performance.now(), resumed, [signal]).catch(() => {});
-      const hasSlot = !this.#waiters.delete(resume);
-      if (!hasSlot) throw new QueenError("unavailable", `not sent, because ${REQUESTS_MAX} requests are in progress`);
-    }
-    return attempt().finally(() => {
-      const [resumeNext] = this.#waiters;
-      if (this.#waiters.delete(resumeNext)) resumeNext();
-      else this.#freeSlots++;
-    });
   }
 
   async #attempt(fetch, request, deadline) {

@@ -3,7 +3,7 @@
 
 import { SharedAcks, ephemeralAck } from "./acks.js";
 import { ApplicationError, PermanentError, QueenError, closedError } from "./errors.js";
-import { isOutage, segment } from "./http.js";
+import { RequestLimit, isOutage, segment } from "./http.js";
 import { checkReceived } from "./payloads.js";
 import { platform } from "./platform.js";
 import { describe, nameHandler } from "./service.js";
@@ -14,6 +14,8 @@ import { Job, commit } from "./transactions.js";
 const POLL_MS = 5000;
 // The jobs in the response to an aborted pop would stay leased, so it gets this long to arrive.
 const STOP_GRACE_MS = 250;
+// Each request in progress needs a connection. Fewer would slow the commits to a distant broker.
+const REQUESTS_MAX = 64;
 const RELEASE_TIMEOUT_MS = 1000;
 // A partition gives up its slot after this time, so that it cannot starve others.
 const BATCH_TIME_MAX_MS = 1000;
@@ -62,6 +64,7 @@ class Worker {
   #isClosed = false;
   #pops = new AbortController();
   #onSlotFreed = null;
+  #requestLimit = new RequestLimit(REQUESTS_MAX);
   /** The last problem of each request that is being repeated. */
   #problems = new Map();
 
@@ -123,7 +126,7 @@ class Worker {
   }
 
   /** Like `Http.send`, without a time limit. A problem is reported once for all requests that it delays. */
-  send(method, path, { isRepeated = isTemporary, ...options }) {
+  send(method, path, { isRepeated = isTemporary, limit = this.#requestLimit, ...options }) {
     const shouldRetry = (error) => {
       const isRejected = error.status === 401 && !this.connection.canRenewToken;
       if (isRejected) this.connection.onRejected(error);
@@ -134,7 +137,7 @@ class Worker {
       this.#problems.set(options, problem);
       return true;
     };
-    const response = this.http.send(method, path, { ...options, canResend: true, shouldRetry });
+    const response = this.http.send(method, path, { ...options, limit, canResend: true, shouldRetry });
     return response.finally(() => this.#problems.delete(options));
   }
 
@@ -274,6 +277,8 @@ const toAck = (message) => Object.fromEntries(ACK_FIELDS.map((name) => [name, me
 /** The messages that a pop has taken from one partition are a batch, which runs in order in one slot. */
 export class DurableWorker extends Worker {
   #leaseSeconds = Math.ceil((this.options.leaseMs ?? 30_000) / 1000);
+  // Lease extensions do not wait behind slow commits.
+  #extensionLimit = new RequestLimit(REQUESTS_MAX);
   // Failures are sent alone, because the broker treats several in one request as a failed batch.
   #completions = new SharedAcks((acks) => this.#sendCompletions(acks));
 
@@ -310,7 +315,8 @@ export class DurableWorker extends Worker {
 
   /** Only the broker knows when a lease is lost, because leases can outlast an outage. */
   async #keepLease(id, signal) {
-    const request = { body: { seconds: this.#leaseSeconds }, signal, isRepeated: () => true };
+    const body = { seconds: this.#leaseSeconds };
+    const request = { body, signal, limit: this.#extensionLimit, isRepeated: () => true };
     do await sleep((1000 * this.#leaseSeconds) / 3, [signal]);
     while ((await this.send("POST", `/api/v1/lease/${id}/extend`, request)).success);
     const reason = new QueenError("cancelled", "the lease of the job is lost");

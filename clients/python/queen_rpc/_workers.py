@@ -29,6 +29,8 @@ POLL_S = 5
 FIRST_POLL_S = 0.001
 # The time that a closing worker gives its pop. Messages in an unread response would stay leased.
 LAST_POP_S = 0.25
+# Each request in progress needs a connection. Fewer would slow the commits to a distant broker.
+REQUESTS_MAX = 64
 # The time for releasing the jobs that `close` has cancelled.
 RELEASE_TIMEOUT_S = 1
 # After this time, the rest of a batch is released, so that other partitions get the slot.
@@ -105,6 +107,9 @@ class Worker(Consumer):
         self._abandoned = connection.loop.create_future()  # Ends at the timeout of `close`.
         self._failures = 0  # Since the last job that succeeded.
         self._problems = {}  # The last problem of each request that is being repeated.
+        self._request_limit = asyncio.Semaphore(REQUESTS_MAX)
+        # Pops and lease extensions do not wait behind slow commits.
+        self._lease_request_limit = asyncio.Semaphore(REQUESTS_MAX)
         self._pop = self._pop_request(self._concurrency, FIRST_POLL_S)
 
     async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
@@ -126,7 +131,7 @@ class Worker(Consumer):
     async def _run(self):
         while not self._closing:
             try:
-                response = await self._send(self._pop, self._should_repeat_pop)
+                response = await self._send(self._pop, self._should_repeat_pop, self._lease_request_limit)
             except QueenError as error:
                 return fail(self._started, error)
             if not self._started.done():
@@ -148,12 +153,13 @@ class Worker(Consumer):
         has_no_database = (error.status, error.code) == (503, "durable_unavailable")
         return is_temporary(error) and error.status != 401 and not has_no_database
 
-    async def _send(self, request, should_repeat=is_temporary):
+    async def _send(self, request, should_repeat=is_temporary, limit=None):
         """Repeats the request without a time limit. A problem is logged once for all requests that it delays."""
         try:
             while True:
                 try:
-                    response = await self._connection.http.attempt(request)
+                    async with limit or self._request_limit:
+                        response = await self._connection.http.attempt(request)
                     if self._problems.keys() == {request}:
                         log.info("%r: resumed", self._queue)
                     return response
@@ -359,7 +365,7 @@ class DurableWorker(Worker):
         """Returns whether the lease is still held."""
         body = {"seconds": self._lease_s, **fields}
         request = Request("POST", f"{API}/lease/{lease_id}/extend", body, is_idempotent=True)
-        return (await self._send(request, should_repeat))["success"]
+        return (await self._send(request, should_repeat, self._lease_request_limit))["success"]
 
     async def _run_batch(self, messages, lease):
         deadline, is_acked = monotonic() + BATCH_TIME_MAX_S, True

@@ -1,14 +1,15 @@
-"""Jobs without writes, whose acks share requests."""
+"""Jobs without writes, whose acks share requests, and the limit of the other requests of a worker."""
 
 import subprocess
 import sys
 from contextlib import closing
 
 import pytest
-from remote import HERE, NODE
+from remote import HERE, NODE, Writes
 from servers import LONG, Proxy, eventually
-from test_workers import LONG_LEASE, assert_completed, start_batch
+from test_workers import LONG_LEASE, assert_completed, start_batch, wait_for_requests
 
+WORKER_REQUESTS_MAX = 64
 BACKLOG_WORKERS = {
     "asyncio": [sys.executable, HERE / "backlog_worker.py", "asyncio"],
     "threads": [sys.executable, HERE / "backlog_worker.py", "threads"],
@@ -105,3 +106,22 @@ def test_close_times_out_while_acks_wait(client, broker, proxy, queue):
     assert client.process.wait(LONG) == 0
     assert all("close timed out" in line or "retrying" in line for line in client.logs), client.logs
     assert broker.dead_letters(queue) == []
+
+
+def test_requests_that_are_not_shared_are_limited(client, broker, proxy, name):
+    count = WORKER_REQUESTS_MAX + 20
+    broker.configure(name, retryLimit=0)
+    client.push_many(name, [{"payload": number, "partition": str(number)} for number in range(count)])
+    client.work(name, concurrency=count, lease=4)
+    jobs = [client.next_job() for _ in range(count)]
+    proxy.held = "/ack|/transaction"
+    for job in jobs:
+        job.finish(Writes().push(f"{name}-results", 1), error="declined" if job.payload % 2 else None)
+    eventually(lambda: proxy.count(proxy.held) >= WORKER_REQUESTS_MAX)
+    wait_for_requests(proxy, "/extend", 1)
+    sent = proxy.count(proxy.held)
+    # On a busy machine, a held request can time out, and another then takes its place.
+    assert sent == WORKER_REQUESTS_MAX or "retrying" in "".join(client.logs)
+    proxy.held = None
+    broker.wait_until_consumed(name)
+    assert len(broker.dead_letters(name)) == len(broker.stored(f"{name}-results")) == count / 2

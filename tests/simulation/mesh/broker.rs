@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use queen_ephemeral::api::read_declaration;
 use queen_ephemeral::registry::Removal;
-use queen_ephemeral::types::{Command, Pop, Popped, Push, Reply};
+use queen_ephemeral::types::{
+    Ack, AckItem, AckOutcome, AckStatus, Command, MessageId, Pop, Popped, Push, Reply,
+};
 use queen_types::{GroupName, PartitionName, QueueName, RequestError, RequestId, TenantId};
 
 use super::cores::{Mesh, MeshConfig};
@@ -174,6 +176,21 @@ impl Broker {
     pub(super) fn popped(&mut self, pop: Pop<'_>) -> Popped {
         match self.call(Command::Pop(pop)) {
             Ok(Reply::Popped(popped)) => popped,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Completes the messages of a pop, with their `attempts` if the ack `is_fenced`.
+    pub(super) fn ack(&mut self, group: &str, popped: &Popped, is_fenced: bool) -> Vec<AckOutcome> {
+        let acks = popped.messages.iter().map(|it| {
+            let (partition, sequence) = (&*it.partition, it.sequence);
+            let id = MessageId { incarnation: popped.incarnation, partition, sequence };
+            let attempts = is_fenced.then_some(it.attempts);
+            AckItem { id: id.to_string().into(), status: AckStatus::Completed, attempts }
+        });
+        let (queue, group) = (name(&popped.queue), GroupName::new(group).unwrap());
+        match self.call(Command::Ack(Ack { queue, group, acks: acks.collect() })) {
+            Ok(Reply::Acked(outcomes)) => outcomes,
             other => panic!("{other:?}"),
         }
     }

@@ -374,20 +374,3 @@ fn gap_goes_to_the_next_parked_pop_if_the_first_is_cancelled() {
         assert_eq!(cache.gap_of(second), Some(true));
     }
 }
-
-#[test]
-fn lingering_message_that_is_too_old_for_its_redelivery_is_a_gap() {
-    // The lease ends before and after the message has stopped lingering.
-    for options in [r#"{"leaseSeconds":10}"#, r#"{"leaseSeconds":90}"#] {
-        for mut broker in brokers() {
-            broker.configure("q", options);
-            broker.push("q", "a", small(1)).unwrap();
-            broker.keep_reading(0);
-            let late = Pop { gaps: true, auto_ack: false, ..pop("q", Some("a"), "late") };
-            assert_eq!(broker.take(late.clone()).len(), 1);
-            broker.sleep(100_000);
-            let popped = broker.popped(late);
-            assert!(popped.gap && popped.messages.is_empty());
-        }
-    }
-}

@@ -85,27 +85,8 @@ impl Model {
         Ok(())
     }
 
-    /// Accepts the broker's retry drop count if it is within `retry_slack` of the model's.
-    pub(crate) fn adopt_retry_drops(&mut self, registry: &QueueRegistry) -> Result<(), String> {
-        for queue in &mut self.queues {
-            let shared = registry.peek(queue.tenant, &queue.name);
-            let reported = shared.map_or(queue.drops.retry, |shared| shared.drops().retry);
-            let counted = reported.saturating_sub(queue.drops.retry);
-            ensure!(
-                counted <= queue.retry_slack,
-                "{}: {counted} more dropped by retry",
-                queue.name
-            );
-            queue.retry_slack = 0;
-            queue.drops.retry += counted;
-            self.totals.dropped.retry += counted;
-        }
-        Ok(())
-    }
-
     /// Compares the registry's counters with the model.
     pub(crate) fn check_registry(&mut self, registry: &Arc<QueueRegistry>) -> Result<(), String> {
-        self.adopt_retry_drops(registry)?;
         ensure!(
             registry.queue_count() == self.queues.len(),
             "{} queues, expected {}",
@@ -257,15 +238,21 @@ impl Model {
             })
             .collect();
         partitions.sort_by(|left, right| left.partition.cmp(&right.partition));
+        let skipped = |group: usize| {
+            let Group { ref name, earlier_skips, uses_acks, found_lingering, .. } =
+                queue.groups[group];
+            let known = earlier_skips + queue.rings.iter().map(|it| it.skipped[group]).sum::<u64>();
+            let row = depth.groups.iter().find(|row| *row.group == **name);
+            let max = if uses_acks { known + found_lingering } else { known };
+            row.map_or(known, |row| row.skipped.clamp(known, max))
+        };
         let of_group = |group: usize| GroupDepth {
             group: queue.groups[group].name.as_str().into(),
             pending: queue.rings.iter().map(|ring| ring.backlog(group)).sum(),
-            skipped: queue.groups[group].earlier_skips
-                + queue.rings.iter().map(|ring| ring.skipped[group]).sum::<u64>(),
+            skipped: skipped(group),
         };
         let is_listed = |&group: &usize| {
-            queue.groups[group].earlier_skips > 0
-                || queue.rings.iter().any(|ring| ring.is_held[group])
+            skipped(group) > 0 || queue.rings.iter().any(|ring| ring.is_held[group])
         };
         let mut groups = Vec::from_iter(queue.live_groups().filter(is_listed).map(of_group));
         groups.sort_by(|left, right| left.group.cmp(&right.group));

@@ -544,7 +544,7 @@ impl Simulation {
         let (_, reply) = self.command(tenant, command)?;
         let expected = self.model.reset(tenant, queue);
         ensure!(
-            matches!(reply, Some(Reply::Reset { dropped }) if expected.contains(&dropped)),
+            matches!(reply, Some(Reply::Reset { dropped }) if dropped == expected),
             "reset: {reply:?}, expected {expected:?}"
         );
         self.finish()
@@ -588,7 +588,6 @@ impl Simulation {
             group: group.map(|group| GroupName::new(group).expect("a name")),
         };
         let (_, reply) = self.command(tenant, command)?;
-        self.model.adopt_retry_drops(&self.registry)?;
         match reply {
             Some(Reply::Depth(depth)) => self.model.check_depth((tenant, queue), group, &depth)?,
             Some(Reply::Rejected(RequestError::QueueNotFound { .. })) => {
@@ -607,7 +606,6 @@ impl Simulation {
         self.run_overdue()?;
         let list = ListQueues { after: after.map(Into::into), prefix: prefix.into(), limit };
         let page = self.registry.listing_page(tenant, &list);
-        self.model.adopt_retry_drops(&self.registry)?;
         self.model.check_list(tenant, (after, prefix, limit as usize), &page)?;
         self.finish()
     }

@@ -1,6 +1,6 @@
 //! Time in the model: TTL expiry, lease expiry and eligibility for idle collection.
 
-use queen_ephemeral::types::Tier;
+use queen_ephemeral::types::{AckOutcome, Tier};
 use queen_types::MonoTime;
 
 use super::model::{Message, Model, Phase, Queue, Ring, State};
@@ -133,29 +133,24 @@ impl Model {
 fn expire_due(queue: &mut Queue, at: usize, now: MonoTime) {
     let (options, ring) = (queue.options, &mut queue.rings[at]);
     for msg in &mut ring.messages {
-        let counted = match msg.phase {
-            Phase::Live => true,
-            Phase::Consumed => false,
-            Phase::Expired { .. } | Phase::Freed => continue,
-        };
-        if !msg.is_due(&options, now) {
+        if matches!(msg.phase, Phase::Expired { .. } | Phase::Freed) || !msg.is_due(&options, now) {
+            continue;
+        }
+        if msg.phase == Phase::Consumed {
+            msg.phase = Phase::Freed;
             continue;
         }
         let mut missed = !ring.is_held.contains(&true);
         for (group, state) in msg.states.iter_mut().enumerate() {
-            match *state {
-                State::Unread | State::Pending { .. } if counted => {
-                    ring.skipped[group] += 1;
-                    missed = true;
-                    if *state != State::Unread {
-                        *state = State::Done;
-                    }
+            if matches!(state, State::Unread | State::Pending { .. }) {
+                ring.skipped[group] += 1;
+                missed = true;
+                if *state != State::Unread {
+                    *state = State::Done;
                 }
-                State::Pending { .. } => *state = State::Done,
-                State::Absent | State::Unread | State::Maybe | State::Leased(_) | State::Done => {}
             }
         }
-        msg.phase = Phase::Expired { missed, counted };
+        msg.phase = Phase::Expired { missed };
     }
 }
 
@@ -172,27 +167,15 @@ fn end_due_leases(queue: &mut Queue, at: usize, now: MonoTime, step: u64) {
     }
 }
 
-/// The outcome of a nack or lease timeout.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LeaseOutcome {
-    Redelivered,
-    Dropped,
-    /// Depends on whether the message is still lingering.
-    MaybeRedelivered,
-    MaybeDropped,
-    /// The message was freed, or expired while lingering.
-    Nothing,
-}
-
 impl Queue {
-    /// Ends a lease after a timeout or a nack.
+    /// Ends a lease after a timeout or a nack, and returns the outcome of the latter.
     pub(crate) fn end_lease(
         &mut self,
         at: usize,
         message: usize,
         group: usize,
         step: u64,
-    ) -> LeaseOutcome {
+    ) -> AckOutcome {
         let limit = self.options.retry_limit.max(1);
         let ring = &mut self.rings[at];
         let msg: &mut Message = &mut ring.messages[message];
@@ -205,22 +188,15 @@ impl Queue {
             Phase::Live if spent => {
                 self.drops.retry += 1;
                 self.new_retry_drops += 1;
-                (State::Done, LeaseOutcome::Dropped)
+                (State::Done, AckOutcome::Acked)
             }
-            Phase::Live => (pending, LeaseOutcome::Redelivered),
-            Phase::Consumed if spent => {
-                self.retry_slack += 1;
-                (State::Done, LeaseOutcome::MaybeDropped)
-            }
-            Phase::Consumed => (pending, LeaseOutcome::MaybeRedelivered),
-            Phase::Expired { missed, counted: true } => {
+            Phase::Live => (pending, AckOutcome::Redelivered),
+            Phase::Expired { missed } => {
                 *missed = true;
                 ring.skipped[group] += 1;
-                (State::Done, LeaseOutcome::Dropped)
+                (State::Done, AckOutcome::Acked)
             }
-            Phase::Expired { counted: false, .. } | Phase::Freed => {
-                (State::Done, LeaseOutcome::Nothing)
-            }
+            Phase::Consumed | Phase::Freed => panic!("a lease keeps its message live"),
         };
         msg.states[group] = state;
         ended
@@ -230,7 +206,7 @@ impl Queue {
     pub(crate) fn settle_ttl(&mut self) -> u64 {
         let mut dropped = 0;
         for msg in self.rings.iter_mut().flat_map(|ring| &mut ring.messages) {
-            if let Phase::Expired { missed, .. } = msg.phase
+            if let Phase::Expired { missed } = msg.phase
                 && !msg.has_leases()
             {
                 dropped += u64::from(missed);

@@ -54,7 +54,7 @@ pub(crate) enum Phase {
     /// Consumed by all groups. May still be lingering.
     Consumed,
     /// Past its TTL while it was leased.
-    Expired { missed: bool, counted: bool },
+    Expired { missed: bool },
     /// Freed. Kept in the model while a lease or an in-flight reply refers to it.
     Freed,
 }
@@ -105,6 +105,8 @@ pub(crate) struct Group {
     pub(crate) uses_acks: bool,
     /// The skips in partitions that have been collected.
     pub(crate) earlier_skips: u64,
+    /// The messages that may have lingered when it joined. It skips those that it cannot lease.
+    pub(crate) found_lingering: u64,
 }
 
 #[derive(Debug)]
@@ -119,8 +121,6 @@ pub(crate) struct Queue {
     pub(crate) groups: Vec<Group>,
     pub(crate) rings: Vec<Ring>,
     pub(crate) drops: DropCounts,
-    /// Retry drops that may or may not have occurred, depending on whether the message lingered.
-    pub(crate) retry_slack: u64,
     /// Retry drops not yet added to `Model::totals`.
     pub(crate) new_retry_drops: u64,
     pub(crate) touched: MonoTime,
@@ -152,6 +152,7 @@ pub(crate) struct Waiter {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Coverage {
     pub(crate) lingering_read_late: u64,
+    pub(crate) lingering_leased: u64,
     pub(crate) auto_ack_requeued: u64,
     pub(crate) dropped_requeued: u64,
     pub(crate) lease_requeued: u64,
@@ -168,9 +169,10 @@ pub(crate) struct Coverage {
 }
 
 impl Coverage {
-    pub(crate) fn by_name(&self) -> [(&'static str, u64); 14] {
+    pub(crate) fn by_name(&self) -> [(&'static str, u64); 15] {
         [
             ("lingering message read by a late group", self.lingering_read_late),
+            ("lingering message leased", self.lingering_leased),
             ("autoAck message requeued", self.auto_ack_requeued),
             ("dropped message requeued", self.dropped_requeued),
             ("lease requeued", self.lease_requeued),
@@ -237,6 +239,14 @@ impl Message {
         self.states.iter().any(|state| matches!(state, State::Leased(_)))
     }
 
+    /// Makes it live again. The other groups may have passed it meanwhile.
+    pub(crate) fn revive(&mut self) {
+        self.phase = Phase::Live;
+        for state in self.states.iter_mut().filter(|state| **state == State::Unread) {
+            *state = State::Maybe;
+        }
+    }
+
     pub(crate) fn is_due(&self, options: &EffectiveOptions, now: MonoTime) -> bool {
         options.ttl_ms.is_some_and(|ttl_ms| self.pushed.ttl_deadline(ttl_ms) <= now)
     }
@@ -270,11 +280,6 @@ impl Ring {
         for msg in &mut self.messages {
             if msg.index <= index && msg.phase == Phase::Consumed {
                 msg.phase = Phase::Freed;
-                for state in &mut msg.states {
-                    if matches!(state, State::Pending { .. }) {
-                        *state = State::Done;
-                    }
-                }
             }
         }
     }
@@ -360,6 +365,14 @@ impl Model {
         self.queues.iter().map(Queue::bytes).sum()
     }
 
+    /// Whether a queue and the broker have room for these messages.
+    pub(crate) fn has_room(&self, queue: usize, messages: u64, bytes: u64) -> bool {
+        let queue = &self.queues[queue];
+        self.broker_bytes() + bytes <= self.config.broker_bytes
+            && queue.live() + messages <= queue.options.max_length
+            && queue.bytes() + bytes <= queue.options.max_bytes
+    }
+
     pub(crate) fn lingers(&self) -> bool {
         self.config.linger_ms > 0
     }
@@ -409,7 +422,6 @@ impl Model {
             groups: Vec::new(),
             rings: Vec::new(),
             drops: DropCounts::default(),
-            retry_slack: 0,
             new_retry_drops: 0,
             touched: self.now,
             last_use: self.now,
@@ -450,6 +462,7 @@ impl Model {
                 msg.states.resize(groups, State::Absent);
                 if joins {
                     msg.states[group] = State::Unread;
+                    queue.groups[group].found_lingering += u64::from(msg.phase == Phase::Consumed);
                 }
             }
         }
@@ -625,19 +638,14 @@ impl Model {
         effective
     }
 
-    /// Drops all messages and returns how many may be reported: the live ones, and those that a late
-    /// group holds if they still linger.
-    pub(crate) fn reset(&mut self, tenant: TenantId, name: &str) -> std::ops::RangeInclusive<u64> {
+    /// Drops all messages and returns how many were live.
+    pub(crate) fn reset(&mut self, tenant: TenantId, name: &str) -> u64 {
         let Some(queue) = self.find(tenant, name) else {
-            return 0..=0;
+            return 0;
         };
         let now = self.now;
         let queue = &mut self.queues[queue];
-        let is_held = |state: &State| matches!(state, State::Leased(_) | State::Pending { .. });
-        let messages = queue.rings.iter().flat_map(|ring| &ring.messages);
-        let held =
-            messages.filter(|it| it.phase == Phase::Consumed && it.states.iter().any(is_held));
-        let dropped = queue.live()..=queue.live() + held.count() as u64;
+        let dropped = queue.live();
         queue.touched = now;
         queue.last_use = now;
         for ring in &mut queue.rings {

@@ -32,7 +32,7 @@ struct Chunk {
     ring: usize,
     /// Indexes of the delivered messages in `Ring::messages`.
     taken: Vec<usize>,
-    /// Indexes of skipped messages, which must therefore be freed or already consumed.
+    /// Indexes of skipped messages, which must therefore be freed, consumed, or without room for a lease.
     absent: Vec<usize>,
 }
 
@@ -98,7 +98,9 @@ fn match_candidates(
             next.map(|next| &next.payload)
         );
         ensure!(
-            msg.phase != Phase::Consumed || lingering.is_none_or(|older| older >= msg.index),
+            msg.phase != Phase::Consumed
+                || lingering.is_none_or(|older| older >= msg.index)
+                || !consumer.auto_ack,
             "{:?} does not linger, but an older one does",
             msg.payload
         );
@@ -193,6 +195,16 @@ impl Model {
                 match_candidates(self, &queue.rings[at], consumer, chunk, exhausted)?;
             plan.chunks.push(Chunk { ring: at, taken, absent });
         }
+        let taken = plan.chunks.iter().flat_map(|chunk| {
+            chunk.taken.iter().map(|&position| &queue.rings[chunk.ring].messages[position])
+        });
+        let revived = taken.filter(|msg| msg.phase == Phase::Consumed && !consumer.auto_ack);
+        let sizes = Vec::from_iter(revived.map(|msg| msg.payload.len() as u64));
+        ensure!(
+            sizes.is_empty()
+                || self.has_room(consumer.queue, sizes.len() as u64, sizes.iter().sum()),
+            "lingering messages were leased without room: {popped:?}"
+        );
         if short {
             plan.drained = true;
             self.plan_drained(consumer, &mut plan)?;
@@ -312,6 +324,10 @@ impl Model {
                 }
                 let message = &mut ring.messages[position];
                 self.coverage.lingering_read_late += u64::from(message.phase == Phase::Consumed);
+                if message.phase == Phase::Consumed && !consumer.auto_ack {
+                    self.coverage.lingering_leased += 1;
+                    message.revive();
+                }
                 message.last_delivery = msg.delivery;
                 message.pins += u32::from(consumer.auto_ack);
                 message.states[consumer.group] = if consumer.auto_ack {
@@ -327,7 +343,8 @@ impl Model {
             if !chunk.taken.is_empty() {
                 ring.touched = now;
             }
-            let gone = absent_index(ring, chunk, consumer.group);
+            let may_skip = queue.groups[consumer.group].uses_acks;
+            let gone = absent_index(ring, chunk, consumer.group, may_skip);
             if let Some(index) = gone {
                 ring.free_lingering_through(index);
             }
@@ -358,11 +375,12 @@ impl Model {
 }
 
 /// Resolves skipped `Maybe` states, and returns the newest message that can no longer be lingering.
-fn absent_index(ring: &mut Ring, chunk: &Chunk, group: usize) -> Option<u64> {
+/// That is unknown if the group `may_skip` messages for lack of room.
+fn absent_index(ring: &mut Ring, chunk: &Chunk, group: usize, may_skip: bool) -> Option<u64> {
     let mut newest = None;
     for &position in &chunk.absent {
         let msg = &mut ring.messages[position];
-        if msg.states[group] == State::Maybe {
+        if msg.states[group] == State::Maybe || may_skip {
             msg.states[group] = State::Done;
         } else {
             newest = newest.max(Some(msg.index));

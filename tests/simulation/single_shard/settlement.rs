@@ -3,7 +3,6 @@
 use queen_ephemeral::types::{AckOutcome, AckStatus, Delivered, Popped};
 use queen_types::{MonoTime, RequestId, TenantId};
 
-use super::expiry::LeaseOutcome;
 use super::model::{Model, Phase, Queue, Ring, State, Waiter};
 use super::replies::Consumer;
 use crate::ensure;
@@ -29,9 +28,9 @@ impl Model {
         status: AckStatus,
         outcome: AckOutcome,
     ) -> Result<(), String> {
-        let expected = self.settle((tenant, queue, group), target, status, outcome);
+        let expected = self.settle((tenant, queue, group), target, status);
         ensure!(
-            expected.contains(&outcome),
+            expected == outcome,
             "{target:?} by {group} of {queue}: {outcome:?}, expected {expected:?}"
         );
         if outcome == AckOutcome::Acked && status == AckStatus::Completed {
@@ -45,8 +44,7 @@ impl Model {
         (tenant, queue, group): (TenantId, &str, &str),
         target: &AckTarget,
         status: AckStatus,
-        outcome: AckOutcome,
-    ) -> Vec<AckOutcome> {
+    ) -> AckOutcome {
         let (now, lingers) = (self.now, self.lingers());
         let queue = self.find(tenant, queue);
         if let Some(queue) = queue {
@@ -54,21 +52,21 @@ impl Model {
             self.queues[queue].last_use = now;
         }
         let (partition, sequence) = match target {
-            AckTarget::Malformed => return vec![AckOutcome::Unknown],
-            AckTarget::Foreign => return vec![AckOutcome::Stale],
+            AckTarget::Malformed => return AckOutcome::Unknown,
+            AckTarget::Foreign => return AckOutcome::Stale,
             AckTarget::Ours { partition, sequence } => (partition, *sequence),
         };
         let Some(queue) = queue.map(|queue| &mut self.queues[queue]) else {
-            return vec![AckOutcome::Unknown];
+            return AckOutcome::Unknown;
         };
         let Some(group) = queue.group(group) else {
-            return vec![AckOutcome::Unknown];
+            return AckOutcome::Unknown;
         };
         let at = queue.rings.iter().position(|ring| ring.partition == *partition);
         let Some(at) = at.filter(|&at| queue.rings[at].is_held[group]) else {
-            return vec![AckOutcome::Unknown];
+            return AckOutcome::Unknown;
         };
-        let expected = queue.settle_lease((at, sequence, group), status, outcome);
+        let expected = queue.settle_lease((at, sequence, group), status);
         queue.rings[at].touched = now;
         self.totals.dropped.ttl += queue.settle_ttl();
         self.totals.dropped.retry += std::mem::take(&mut queue.new_retry_drops);
@@ -120,14 +118,10 @@ impl Model {
 
     /// An `autoAck` message becomes live again if it has not expired and fits the limits.
     fn requeue_auto_acked(&mut self, at: usize, group: usize, message: &Delivered, index: u64) {
-        let bytes = message.payload.len() as u64;
-        let fits_broker = self.broker_bytes() + bytes <= self.config.broker_bytes;
+        let fits = self.has_room(at, 1, message.payload.len() as u64);
         let (now, dropped) = (self.now, &mut self.totals.dropped);
         let queue = &mut self.queues[at];
         let options = queue.options;
-        let fits = fits_broker
-            && queue.live() < options.max_length
-            && queue.bytes() + bytes <= options.max_bytes;
         let drops = &mut queue.drops;
         let mut rings = queue.rings.iter_mut();
         let ring = rings.find(|ring| ring.partition == *message.partition);
@@ -138,7 +132,7 @@ impl Model {
         if msg.states[group] != State::Done {
             return;
         }
-        if let Phase::Expired { missed, .. } = &mut msg.phase {
+        if let Phase::Expired { missed } = &mut msg.phase {
             // An expired message is not restored. Its drop is counted when the last lease ends.
             ring.skipped[group] += 1;
             *missed = true;
@@ -166,12 +160,7 @@ impl Model {
         }
         self.coverage.auto_ack_requeued += 1;
         if !msg.is_live() {
-            msg.phase = Phase::Live;
-            for state in &mut msg.states {
-                if *state == State::Unread {
-                    *state = State::Maybe;
-                }
-            }
+            msg.revive();
         }
         msg.states[group] = State::Pending { deliveries: message.attempts - 1, ended_in: 0 };
     }
@@ -280,14 +269,14 @@ impl Model {
         let by_time = waiter.first_seen.map_or(MonoTime::NEVER, |seen| {
             if window.ms == 0 { MonoTime::NEVER } else { seen.after_ms(window.ms) }
         });
-        // A window counts lingering messages that the pop then finds too old to deliver.
-        let too_old = queue.rings.iter().flat_map(|ring| &ring.messages).filter(|msg| {
+        // A window counts lingering messages that the pop then finds too old, or cannot lease.
+        let passed = queue.rings.iter().flat_map(|ring| &ring.messages).filter(|msg| {
             msg.phase == Phase::Consumed
-                && msg.pushed.after_ms(self.config.linger_ms) <= self.now
-                && matches!(msg.states[waiter.group], State::Unread | State::Pending { .. })
+                && (msg.pushed.after_ms(self.config.linger_ms) <= self.now || !waiter.auto_ack)
+                && msg.states[waiter.group] == State::Unread
         });
         ensure!(
-            popped.messages.len() + too_old.count() >= expected || by_time <= self.now,
+            popped.messages.len() + passed.count() >= expected || by_time <= self.now,
             "a window closed with {} of {expected} messages: {waiter:?}",
             popped.messages.len()
         );
@@ -296,46 +285,26 @@ impl Model {
 }
 
 impl Queue {
-    /// Applies an ack to a lease and returns the allowed outcomes.
+    /// Applies an ack to a lease and returns the outcome.
     fn settle_lease(
         &mut self,
         (at, sequence, group): (usize, u64, usize),
         status: AckStatus,
-        outcome: AckOutcome,
-    ) -> Vec<AckOutcome> {
+    ) -> AckOutcome {
         let ring = &mut self.rings[at];
         let index = ring.base.and_then(|base| sequence.checked_sub(base));
         let mut positions = ring.messages.iter();
         let Some(position) = positions.position(|msg| Some(msg.index) == index) else {
-            return vec![AckOutcome::Unknown];
+            return AckOutcome::Unknown;
         };
         if !matches!(ring.messages[position].states[group], State::Leased(_)) {
-            return vec![AckOutcome::Unknown];
+            return AckOutcome::Unknown;
         }
         if status == AckStatus::Completed {
             ring.messages[position].states[group] = State::Done;
-            return vec![AckOutcome::Acked];
+            return AckOutcome::Acked;
         }
-        let ended = self.end_lease(at, position, group, 0);
-        let allowed = match ended {
-            LeaseOutcome::Redelivered => return vec![AckOutcome::Redelivered],
-            LeaseOutcome::Dropped => return vec![AckOutcome::Acked],
-            LeaseOutcome::Nothing => return vec![AckOutcome::Acked, AckOutcome::Unknown],
-            LeaseOutcome::MaybeRedelivered => vec![AckOutcome::Redelivered, AckOutcome::Unknown],
-            LeaseOutcome::MaybeDropped => {
-                self.retry_slack -= 1;
-                let counted = u64::from(outcome == AckOutcome::Acked);
-                self.drops.retry += counted;
-                self.new_retry_drops += counted;
-                vec![AckOutcome::Acked, AckOutcome::Unknown]
-            }
-        };
-        if outcome == AckOutcome::Unknown {
-            let ring = &mut self.rings[at];
-            ring.messages[position].states[group] = State::Done;
-            ring.free_lingering_through(ring.messages[position].index);
-        }
-        allowed
+        self.end_lease(at, position, group, 0)
     }
 }
 
@@ -351,17 +320,13 @@ fn requeue_leased(ring: &mut Ring, group: usize, message: &Delivered, index: u64
         return;
     }
     msg.states[group] = match &mut msg.phase {
-        Phase::Live | Phase::Consumed => {
-            State::Pending { deliveries: message.attempts - 1, ended_in: 0 }
-        }
-        Phase::Expired { missed, counted } => {
-            if *counted {
-                *missed = true;
-                ring.skipped[group] += 1;
-            }
+        Phase::Live => State::Pending { deliveries: message.attempts - 1, ended_in: 0 },
+        Phase::Expired { missed } => {
+            *missed = true;
+            ring.skipped[group] += 1;
             State::Done
         }
-        Phase::Freed => State::Done,
+        Phase::Consumed | Phase::Freed => panic!("a lease keeps its message live"),
     };
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::shard::partition::Ring;
+use crate::shard::partition::{Cursor, Ring};
 use crate::shard::queue::LocalQueue;
 use crate::types::{Depth, GroupDepth, GroupId, PartitionDepth};
 use queen_types::BufferCharge;
@@ -35,9 +35,9 @@ impl DepthScan {
             if !Arc::ptr_eq(&sum.group, name) {
                 *sum = empty();
             }
-            sum.pending += ring.pending(cursor);
+            sum.pending += cursor.pending();
         }
-        let pending_of = |group| ring.cursors.find(group).map_or(0, |cursor| ring.pending(cursor));
+        let pending_of = |group| ring.cursors.find(group).map_or(0, Cursor::pending);
         let pending = match self.group_filter.as_deref() {
             // An unknown group has every live message ahead of it.
             Some(name) => queue.group(name).map_or(ring.slots.live(), pending_of),
@@ -81,6 +81,6 @@ impl DepthScan {
 /// Returns the largest backlog of any named group, or the default group's if there is no other.
 fn largest_backlog(queue: &LocalQueue, ring: &Ring) -> u64 {
     let is_named = |group: GroupId| !queue.groups[group].shared.is_default();
-    let largest = ring.cursors.iter().map(|it| (is_named(it.id), ring.pending(it))).max();
+    let largest = ring.cursors.iter().map(|it| (is_named(it.id), it.pending())).max();
     largest.map_or(ring.slots.live(), |(_, pending)| pending)
 }

@@ -134,7 +134,7 @@ impl Shard {
         let seen = std::mem::replace(&mut ring.version, local.version);
         ring.keep_expired(local.expired_before);
         if seen < local.reset_version {
-            local.reset_dropped += ring.slots.live() + ring.held_lingering();
+            local.reset_dropped += ring.slots.live();
             self.linger.account(&local.shared, ring.lingering(), Default::default());
             if local.shared.was_abandoned() {
                 changes.dropped.abandoned += ring.slots.live();

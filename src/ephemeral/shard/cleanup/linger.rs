@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 
 use crate::registry::SharedQueue;
 use crate::shard::keys::RingRef;
@@ -112,6 +112,11 @@ impl Linger {
             && fifo.entries.len() as u64 > 2 * fifo.total.messages + 64
         {
             fifo.entries.retain(|entry| lingers(entry));
+            // A message that was revived and consumed again has an entry for each time.
+            if fifo.entries.len() as u64 > fifo.total.messages {
+                let mut seen = HashSet::new();
+                fifo.entries.retain(|entry| seen.insert((entry.ring.serial, entry.sequence)));
+            }
         }
     }
 }

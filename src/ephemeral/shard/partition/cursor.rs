@@ -87,10 +87,9 @@ impl Cursor {
         leases.map_or(0, |leases| leases.len())
     }
 
-    /// The sequence numbers of the messages that are leased or await redelivery.
-    pub(crate) fn held(&self) -> impl Iterator<Item = u64> {
-        let leased = self.leases.iter().flat_map(|leases| leases.sequences());
-        leased.chain(self.redeliveries.keys().copied())
+    /// The backlog: live messages that are unread or await redelivery.
+    pub(crate) fn pending(&self) -> u64 {
+        self.unread + self.redeliveries.len() as u64
     }
 
     /// Estimates the memory that acknowledging all deliveries would make available again.

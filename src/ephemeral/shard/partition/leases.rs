@@ -42,10 +42,6 @@ impl Leases {
         self.hashed.get(&sequence).or_else(|| self.overflow.get(&sequence)).copied()
     }
 
-    pub(super) fn sequences(&self) -> impl Iterator<Item = u64> {
-        self.hashed.keys().chain(self.overflow.keys()).copied()
-    }
-
     pub(super) fn insert(&mut self, sequence: u64, lease: Lease) {
         let before = if self.hashed.len() < HASHED_MAX {
             self.expiries.push(Reverse((lease.deadline, sequence, lease.delivery)));

@@ -383,6 +383,8 @@ impl Slots {
         for older in self.linger_floor.max(self.head)..=last {
             self.free_lingering(older);
         }
+        // The next call must not scan the revived messages again.
+        self.linger_floor = self.linger_floor.max(last + 1);
     }
 
     /// Makes a lingering or freed message live again. The caller must then restore its TTL and

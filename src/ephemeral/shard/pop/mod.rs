@@ -16,7 +16,7 @@ use super::event::Event;
 use super::keys::{QueueId, RingId, WaiterId};
 use super::long_poll::waiters::{Requester, RingSelector, Waiter};
 use super::overhead::WAITER_BYTES;
-use super::partition::{Cursor, Progress, TakeLimits, TakeParams};
+use super::partition::{Cursor, Progress, Ring, TakeLimits, TakeParams};
 use super::queue::LocalQueue;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::{CURSOR_BYTES, GroupScope, Hold, PopMode};
@@ -316,10 +316,13 @@ impl Shard {
     ) {
         let ring_options = self.ring_options(self.rings[ring].queue);
         let mut left = TakeLimits { steps: event.pop_steps, size: event.response_size };
-        self.with_ring(ring, |ring, changes| {
+        let mut take_more = |ring: &mut Ring, changes: &mut _| {
             ring.touched = event.now;
-            ring.take(event.now, ring_options, take, &mut left, delivered, changes);
-        });
+            ring.take(event.now, ring_options, take, &mut left, delivered, changes)
+        };
+        while let Some(sequence) = self.with_ring(ring, &mut take_more).value {
+            self.revive_or_skip(ring, take.group, sequence);
+        }
         if !delivered.is_empty() {
             let ring = &mut self.rings[ring];
             self.queues[ring.queue].groups[take.group]
@@ -329,6 +332,18 @@ impl Shard {
         event.response_size = left.size;
         self.publish_use(event.now, ring, take.group);
         self.arm_ring(event.now, ring);
+    }
+
+    /// Makes a lingering message live, so that it outlasts the lease that `group` is about to take.
+    #[cold]
+    fn revive_or_skip(&mut self, key: RingId, group: GroupId, sequence: u64) {
+        let Ring { queue, ref slots, .. } = self.rings[key];
+        if self.reserve_for_revival(queue, &slots.get(sequence).expect("it lingers").payload) {
+            self.with_ring(key, |ring, _| ring.revive_lingering(sequence));
+            self.publish_oldest(queue);
+        } else {
+            self.with_ring(key, |ring, _| ring.skip_lingering(group, sequence));
+        }
     }
 
     /// Fills the batch from the ready rings in order. A ring with messages left moves to the back

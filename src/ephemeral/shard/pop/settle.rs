@@ -5,7 +5,7 @@
 //! waiters for messages that become available again.
 
 use crate::shard::event::Event;
-use crate::shard::keys::{QueueId, RingId};
+use crate::shard::keys::RingId;
 use crate::shard::long_poll::waiters::RingSelector;
 use crate::shard::partition::Ring;
 use crate::shard::queue::lifecycle::RingOutcome;
@@ -167,7 +167,7 @@ impl Shard {
         }
         let options = self.ring_options(queue);
         let expired = self.rings[key].deadline(options, message.pushed, message.ttl) <= now;
-        if expired || !self.reserve_for_requeue(queue, &message) {
+        if expired || !self.reserve_for_revival(queue, &message.payload) {
             self.with_ring(key, |ring, changes| {
                 ring.record_lost(group, message.sequence);
                 changes.dropped.ttl += u64::from(expired);
@@ -176,19 +176,5 @@ impl Shard {
             return Vec::new();
         }
         self.with_ring(key, |ring, changes| ring.revive(group, message, changes)).redelivered
-    }
-
-    fn reserve_for_requeue(&self, queue: QueueId, message: &Delivered) -> bool {
-        let bytes = message.payload.len() as u64;
-        let local = &self.queues[queue];
-        // A removed queue is treated as full.
-        if local.reserve(1, bytes) != Ok(true) {
-            return false;
-        }
-        let reserved = self.reserve_budgets(queue, bytes).is_ok();
-        if !reserved {
-            local.shared.release(1, bytes);
-        }
-        reserved
     }
 }

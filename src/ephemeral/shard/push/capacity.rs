@@ -312,7 +312,22 @@ impl Shard {
         self.queues[queue].reserve(needed.messages, needed.bytes)
     }
 
-    pub(crate) fn reserve_budgets(&self, queue: QueueId, bytes: u64) -> Result<(), RequestError> {
+    /// Reserves capacity for a message that becomes live again. That never evicts another.
+    pub(crate) fn reserve_for_revival(&self, queue: QueueId, payload: &[u8]) -> bool {
+        let bytes = payload.len() as u64;
+        let local = &self.queues[queue];
+        // A removed queue is treated as full.
+        if local.reserve(1, bytes) != Ok(true) {
+            return false;
+        }
+        let reserved = self.reserve_budgets(queue, bytes).is_ok();
+        if !reserved {
+            local.shared.release(1, bytes);
+        }
+        reserved
+    }
+
+    fn reserve_budgets(&self, queue: QueueId, bytes: u64) -> Result<(), RequestError> {
         self.registry.reserve_bytes(self.queues[queue].shared.tenant(), bytes)
     }
 

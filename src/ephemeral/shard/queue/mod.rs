@@ -241,7 +241,7 @@ impl LocalQueue {
             let slowest = ring
                 .cursors
                 .iter()
-                .max_by_key(|it| (ring.pending(it) + it.lease_count() as u64, !it.is_abandoned));
+                .max_by_key(|it| (it.pending() + it.lease_count() as u64, !it.is_abandoned));
             let backlog = PartitionBacklog {
                 partition: Arc::clone(&ring.partition),
                 messages: ring.slots.live(),

@@ -3,7 +3,8 @@
 //! For each group a message is unread, leased, awaiting redelivery or consumed. An ack, an
 //! `autoAck` delivery or reaching the retry limit consumes it. A nack or lease expiry schedules a
 //! redelivery. A message is *live* until all groups have consumed it. It is then *retired*: it
-//! stops counting towards quotas, but may *linger* briefly for groups that register late.
+//! stops counting towards quotas, but may *linger* briefly for groups that register late. It is
+//! *revived* before such a group leases it, so a redelivery is always of a live message.
 //!
 //! A ring does not update quotas or wake waiters. It records such side effects in [`Changes`],
 //! which `Shard::with_ring` applies. A `steps` argument is the work that an operation may still do,
@@ -13,7 +14,7 @@ mod abandoned;
 mod cursors;
 mod ttl;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -44,8 +45,6 @@ struct Expiring {
     leases: u32,
     /// At least one group did not consume it, so it counts as dropped when the last lease ends.
     missed: bool,
-    /// It was already lingering, so an unacknowledged lease does not count as a drop.
-    lingered: bool,
 }
 
 #[derive(Debug)]
@@ -69,8 +68,6 @@ pub(crate) struct Ring {
     pub(crate) is_unattended: bool,
     /// The latest run of messages that subscribers have received, and only transient groups keep.
     sent_to_subscribers: Range<u64>,
-    /// From this sequence number on, every message that awaits redelivery is live.
-    live_redeliveries_from: u64,
     /// Messages pushed before this time have expired under an earlier queue TTL.
     expired_before: MonoTime,
     /// The time of the ring's entry in `LocalQueue::by_expiry`, or `NEVER`.
@@ -114,7 +111,6 @@ impl Ring {
             abandoned: None,
             is_unattended: false,
             sent_to_subscribers: 0..0,
-            live_redeliveries_from: 0,
             expired_before: MonoTime::ZERO,
             indexed_expiry: MonoTime::NEVER,
             expiring: BTreeMap::new(),
@@ -200,10 +196,7 @@ impl Ring {
     /// Counts the messages available to `group`, up to `limit`.
     pub(crate) fn available(&self, group: GroupId, limit: usize) -> usize {
         let cursor = &self.cursors[group];
-        // A lingering message may have been freed while awaiting redelivery.
-        let pending = cursor.redeliveries.keys();
-        let stored = pending.filter(|&&sequence| self.slots.get(sequence).is_some());
-        let mut count = stored.take(limit).count();
+        let mut count = cursor.redeliveries.len().min(limit);
         // `unread` omits only lingering messages, so most calls need no scan.
         if self.slots.lingering().messages == 0
             || cursor.position + cursor.unread == self.slots.tail()
@@ -284,11 +277,6 @@ impl Ring {
             self.end_expiring_lease(group, sequence, true, changes);
             return AckOutcome::Acked;
         }
-        if self.slots.get(sequence).is_none() {
-            // The message was lingering and has been freed, so it cannot be redelivered.
-            self.cursors.record_loss(group, 0);
-            return AckOutcome::Unknown;
-        }
         if is_expired {
             // Removal visits every group, so it is left to `refresh` or `take`, which count
             // steps. Neither delivers the message.
@@ -314,9 +302,6 @@ impl Ring {
     ) {
         let before = self.cursor(group).redeliveries.insert(sequence, attempts);
         assert!(before.is_none(), "{sequence} is pending twice");
-        if !self.slots.is_live(sequence) {
-            self.live_redeliveries_from = self.live_redeliveries_from.max(sequence + 1);
-        }
         if changes.redelivered.last() != Some(&group) {
             changes.redelivered.push(group);
         }
@@ -331,7 +316,7 @@ impl Ring {
     ) {
         let expiring = self.expiring.get_mut(&sequence).expect("an expiring message");
         expiring.leases -= 1;
-        if missed && !expiring.lingered {
+        if missed {
             expiring.missed = true;
             self.cursors.record_loss(group, 1);
         }
@@ -350,17 +335,16 @@ impl Ring {
     /// Removes a message at its TTL. Groups that have it unread or awaiting redelivery count it as
     /// skipped now. Groups with a lease do so only if the lease ends without an ack.
     fn expire(&mut self, sequence: u64, changes: &mut Changes) {
-        let slot = self.slots.get(sequence).expect("message is stored");
-        let lingered = slot.state == SlotState::Lingering;
+        if !self.slots.is_live(sequence) {
+            return self.slots.free_lingering(sequence);
+        }
         let mut leases = 0;
-        let mut missed = self.cursors.is_empty() && !lingered;
+        let mut missed = self.cursors.is_empty();
         self.cursors.prepare_drop(&mut self.slots, sequence);
-        missed |= !lingered && self.is_needed_by_dormant(sequence);
+        missed |= self.is_needed_by_dormant(sequence);
         self.cursors.for_each_awake(|cursor| {
             if cursor.lease(sequence).is_some() {
                 leases += 1;
-            } else if lingered {
-                cursor.redeliveries.remove(&sequence);
             } else if cursor.position <= sequence {
                 cursor.unread -= 1;
                 cursor.skipped += 1;
@@ -376,16 +360,11 @@ impl Ring {
     /// The part of [`Ring::expire`] that follows the update of the groups.
     fn free_expired(&mut self, sequence: u64, leases: u32, missed: bool, changes: &mut Changes) {
         self.cursors.has_losses |= missed;
-        let lingered = !self.slots.is_live(sequence);
-        if lingered {
-            self.slots.free_lingering(sequence);
-        } else {
-            changes.released += 1;
-            changes.released_bytes += self.slots.free_live(sequence);
-        }
+        changes.released += 1;
+        changes.released_bytes += self.slots.free_live(sequence);
         if leases > 0 {
-            self.expiring.insert(sequence, Expiring { leases, missed, lingered });
-        } else if missed && !lingered {
+            self.expiring.insert(sequence, Expiring { leases, missed });
+        } else if missed {
             self.record_drop(sequence);
             changes.dropped.ttl += 1;
         }
@@ -427,6 +406,9 @@ impl Ring {
 
     /// Appends messages to `delivered` until the batch is full: redeliveries first, then unread
     /// messages. Messages past their TTL are expired instead, until `steps` run out.
+    ///
+    /// Stops at a lingering message that it would lease, and returns its sequence number. The caller
+    /// continues after [`Ring::revive_lingering`] or [`Ring::skip_lingering`].
     pub(crate) fn take(
         &mut self,
         now: MonoTime,
@@ -435,7 +417,7 @@ impl Ring {
         TakeLimits { steps, size }: &mut TakeLimits,
         delivered: &mut Vec<Delivered>,
         changes: &mut Changes,
-    ) {
+    ) -> Option<u64> {
         if take.batch > 1 && delivered.is_empty() {
             // The limit on the response's size may allow far fewer than the batch.
             const RESERVED_MAX: usize = 128;
@@ -452,11 +434,7 @@ impl Ring {
             else {
                 break;
             };
-            let Some(slot) = self.slots.get(sequence) else {
-                // The message was lingering, and was freed while it awaited redelivery.
-                self.cursors.record_loss(take.group, 0);
-                continue;
-            };
+            let slot = self.slots.get(sequence).expect("message is stored");
             if self.is_expired(now, ring_options, slot) {
                 *steps = steps.saturating_sub(self.removal_steps());
                 self.cursor(take.group).redeliveries.extend(pending);
@@ -467,9 +445,12 @@ impl Ring {
             if !live && slot.pushed.time().after_ms(ring_options.linger_ms) <= now {
                 *steps -= 1;
                 self.slots.free_lingering(sequence);
-                self.cursor(take.group).redeliveries.extend(pending);
-                self.cursor(take.group).position = position.max(sequence + 1);
+                self.cursor(take.group).position = sequence + 1;
                 continue;
+            }
+            if !live && !take.auto_ack {
+                *steps = steps.saturating_sub(self.removal_steps());
+                return Some(sequence);
             }
             if !size.try_add(Delivered::response_bytes(&self.partition, &slot.payload)) {
                 self.cursor(take.group).redeliveries.extend(pending);
@@ -503,6 +484,7 @@ impl Ring {
                 self.cursor(take.group).add_lease(sequence, Lease { deadline, attempts, delivery });
             }
         }
+        None
     }
 
     /// Applies an ack or nack. Returns `Unknown` if the lease does not exist or has expired.
@@ -549,7 +531,7 @@ impl Ring {
         self.cursor(group).remove_lease(message.sequence);
         if self.expiring.contains_key(&message.sequence) {
             self.end_expiring_lease(group, message.sequence, true, changes);
-        } else if self.slots.get(message.sequence).is_some() {
+        } else {
             self.schedule_redelivery(group, message.sequence, message.attempts - 1, changes);
         }
     }
@@ -590,21 +572,38 @@ impl Ring {
 
     /// Reinserts an undelivered `autoAck` message. The caller must have reserved capacity for it.
     pub(crate) fn revive(&mut self, group: GroupId, message: Delivered, changes: &mut Changes) {
-        let sequence = message.sequence;
-        let mut consumed_by = 0;
-        for other in self.cursors.iter_mut() {
-            let id = other.id;
-            if id == group || !other.needs(sequence) {
-                consumed_by += u16::from(id != group);
-            } else if other.position <= sequence {
-                other.unread += 1;
-                // This group may have registered and parked while the message was absent.
-                changes.redelivered.push(id);
-            }
+        let Delivered { sequence, payload, pushed, ttl, attempts, .. } = message;
+        // These groups may have registered and parked while the message was absent.
+        let readers = self.cursors.iter().filter(|it| it.position <= sequence);
+        changes.redelivered.extend(readers.map(|it| it.id));
+        let consumed_by = self.add_unread(sequence) - 1;
+        self.slots.revive(sequence, payload, pushed, consumed_by);
+        self.slots.set_ttl(sequence, ttl);
+        self.schedule_redelivery(group, sequence, attempts - 1, changes);
+    }
+
+    /// Makes a lingering message live. The caller must have reserved capacity for it.
+    pub(crate) fn revive_lingering(&mut self, sequence: u64) {
+        let Slot { ref payload, pushed, ttl, .. } = *self.slots.get(sequence).expect("it lingers");
+        let (payload, consumed_by) = (payload.clone(), self.add_unread(sequence));
+        self.slots.revive(sequence, payload, pushed, consumed_by);
+        self.slots.set_ttl(sequence, ttl);
+    }
+
+    /// Counts a revived message for the cursors that have yet to reach it. Returns how many have passed it.
+    fn add_unread(&mut self, sequence: u64) -> u16 {
+        let mut passed = 0;
+        for cursor in self.cursors.iter_mut() {
+            cursor.unread += u64::from(cursor.position <= sequence);
+            passed += u16::from(cursor.position > sequence);
         }
-        self.slots.revive(sequence, message.payload, message.pushed, consumed_by);
-        self.slots.set_ttl(sequence, message.ttl);
-        self.schedule_redelivery(group, sequence, message.attempts - 1, changes);
+        passed
+    }
+
+    /// Moves a cursor past a lingering message for which the queue has no room.
+    pub(crate) fn skip_lingering(&mut self, group: GroupId, sequence: u64) {
+        self.cursor(group).position = sequence + 1;
+        self.cursors.record_loss(group, 1);
     }
 
     /// Records an undelivered message that could not be reinserted. The drop is recorded even with
@@ -674,18 +673,6 @@ impl Ring {
         self.slots.lingering()
     }
 
-    /// The lingering messages that a late group has received and not yet consumed.
-    pub(crate) fn held_lingering(&self) -> u64 {
-        if self.lingering().messages == 0 {
-            return 0;
-        }
-        let is_lingering = |sequence: &u64| {
-            self.slots.get(*sequence).is_some_and(|slot| slot.state == SlotState::Lingering)
-        };
-        let held = self.cursors.iter().flat_map(Cursor::held).filter(is_lingering);
-        held.collect::<BTreeSet<u64>>().len() as u64
-    }
-
     /// Whether the ring has no live messages, leases, waiters or holes, and can be collected.
     pub(crate) fn is_idle(&self) -> bool {
         self.slots.live() == 0
@@ -707,13 +694,6 @@ impl Ring {
         Progress::Finished
     }
 
-    /// A group's backlog: live messages that are unread or awaiting redelivery.
-    pub(crate) fn pending(&self, cursor: &Cursor) -> u64 {
-        let uncertain = cursor.redeliveries.range(..self.live_redeliveries_from);
-        let retired = uncertain.filter(|&(&sequence, _)| !self.slots.is_live(sequence));
-        cursor.unread + (cursor.redeliveries.len() - retired.count()) as u64
-    }
-
     /// Verifies the counters against a full scan. Used by tests.
     pub(crate) fn check(&self) {
         self.slots.check();
@@ -729,7 +709,7 @@ impl Ring {
             assert!(cursor.skipped == 0 && !cursor.has_other_loss, "a loss is not published");
             for &sequence in cursor.redeliveries.keys() {
                 assert!(cursor.lease(sequence).is_none() && sequence < cursor.position);
-                assert!(sequence < self.live_redeliveries_from || self.slots.is_live(sequence));
+                assert!(self.slots.is_live(sequence));
             }
         }
         let mut from = 0;

@@ -133,11 +133,13 @@ impl Ring {
             let Some(&Slot { state, .. }) = self.slots.get(sequence) else {
                 continue;
             };
-            let is_unconsumed = matches!(state, SlotState::Live { consumed_by: 0, .. });
-            undelivered += u32::from(is_unconsumed && leases == 0);
-            let missed = state != SlotState::Lingering
-                && (sequence >= slowest_position.unwrap_or(0)
-                    || self.is_needed_by_dormant(sequence));
+            let SlotState::Live { consumed_by } = state else {
+                self.slots.free_lingering(sequence);
+                continue;
+            };
+            undelivered += u32::from(consumed_by == 0 && leases == 0);
+            let missed =
+                sequence >= slowest_position.unwrap_or(0) || self.is_needed_by_dormant(sequence);
             self.cursors.prepare_drop(&mut self.slots, sequence);
             self.free_expired(sequence, leases, missed, changes);
         }

@@ -331,6 +331,7 @@ fn status_and_code_of(err: &RequestError) -> (u16, &'static str) {
         RequestError::BadRequest { .. } => (400, "ephemeral_bad_request"),
         RequestError::QueueFull { .. } | RequestError::PushTooLarge { .. } => (429, "queue_full"),
         RequestError::QuotaExceeded { .. } => (403, "ephemeral_quota_exceeded"),
+        RequestError::PartitionsHeld { ref limit, .. } => status_and_code_of(limit),
         RequestError::FeatureGated { .. } => (403, "feature_gated"),
         RequestError::RateLimited { .. } | RequestError::StateRateLimited { .. } => {
             (429, "rate_limited")

@@ -84,6 +84,12 @@ pub enum RequestError {
     /// The tenant has exhausted one of its ephemeral quotas.
     #[error("{text}")]
     QuotaExceeded { text: &'static str },
+    /// One group's idle partitions have caused the error `limit`.
+    #[error(
+        "{limit}. Group {group:?} holds {partitions} partitions of this queue; delete it, or give \
+         the queue groupExpiresMs"
+    )]
+    PartitionsHeld { limit: Box<RequestError>, group: Arc<str>, partitions: u32 },
     /// The tenant's grant (its permission and quotas for ephemeral queues) is missing or disabled.
     #[error("{text}")]
     FeatureGated { text: &'static str },

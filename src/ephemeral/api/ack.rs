@@ -58,7 +58,8 @@ struct Item<'a> {
     id: Option<Cow<'a, str>>,
     /// `completed` (the default), `failed` or `retry`.
     status: Option<Option<Cow<'a, str>>>,
-    /// Restricts the ack to the delivery with this number.
+    /// Restricts the ack to the lease of the delivery with this number. Without it, `completed` also
+    /// applies after a lease has expired.
     attempts: Option<Option<u32>>,
 }
 

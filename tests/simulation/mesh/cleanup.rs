@@ -200,7 +200,7 @@ fn pause_restarts_the_idle_time_of_a_partition() {
     for rooms in [&["a"][..], &["a", "b", "c", "d", "e", "f"]] {
         for mut broker in brokers() {
             broker.configure("q", "{}");
-            rooms.iter().for_each(|&room| _ = broker.take(pop("q", Some(room), "worker")));
+            rooms.iter().for_each(|&room| _ = broker.take(pop("q", Some(room), QUEUE_MODE_GROUP)));
             broker.pause(2 * IDLE_MS + 5_000);
             broker.sleep(IDLE_MS - 1_000);
             assert_eq!(partitions(&broker, "q"), Some(rooms.len() as u64));
@@ -231,9 +231,10 @@ fn pause_is_not_reading_and_does_not_age_messages() {
     for is_read in [false, true] {
         for mut broker in brokers() {
             broker.take(pop("q", Some("a"), "live"));
+            broker.take(pop("q", Some("b"), "gone"));
             broker.push("q", "b", small(10_000)).unwrap();
             broker.pause(2 * IDLE_MS);
-            for (ms, is_old) in [(4, false), (IDLE_MS, true)] {
+            for (ms, is_old) in [(4, false), (IDLE_MS + 200, true)] {
                 if is_read {
                     broker.keep_reading(ms)
                 } else {

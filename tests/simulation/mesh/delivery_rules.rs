@@ -4,11 +4,13 @@
 //! unit tests of `queen_ephemeral::shard::cleanup`.
 
 use queen_ephemeral::registry::Removal;
-use queen_ephemeral::types::{Command, Grant, Pop};
-use queen_types::RequestError;
-use queen_types::limits::GROUPS_MAX;
+use queen_ephemeral::types::{AckOutcome, Command, Grant, Pop};
+use queen_types::limits::{GROUPS_MAX, PARTITIONS_MAX};
+use queen_types::{QUEUE_MODE_GROUP, RequestError};
 
 use super::broker::{Broker, IDLE_MS, brokers, delete_group, large, lease, name, pop, small};
+use super::cores::MeshConfig;
+use super::hops::config;
 
 const DROP_OLDEST: &str = r#"{"policy":"dropOldest"}"#;
 const ROOMS: [&str; 5] = ["a", "b", "c", "d", "e"];
@@ -81,6 +83,22 @@ fn message_without_an_ack_is_delivered_up_to_the_retry_limit() {
     }
 }
 
+/// Rule 5.
+#[test]
+fn success_completes_a_message_whose_lease_has_expired() {
+    for is_fenced in [false, true] {
+        for (mut broker, partition) in cases() {
+            broker.push("q", "a", small(1)).unwrap();
+            let popped = broker.popped(lease("q", partition, "worker"));
+            broker.sleep(31_000);
+            let outcome = if is_fenced { AckOutcome::Unknown } else { AckOutcome::Acked };
+            assert_eq!(broker.ack("worker", &popped, is_fenced), [outcome]);
+            assert_eq!(broker.take(lease("q", partition, "worker")).len(), usize::from(is_fenced));
+            broker.check();
+        }
+    }
+}
+
 /// Rule 6.
 #[test]
 fn declared_queue_keeps_messages_for_a_group_that_is_away() {
@@ -126,6 +144,65 @@ fn skipped_count_outlasts_an_idle_partition() {
         broker.keep_reading(3 * IDLE_MS);
         assert_eq!(broker.mesh.registry.cursors(), 1);
         assert_eq!(broker.backlog("live"), Some((0, 50)));
+    }
+}
+
+/// Rule 7.
+#[test]
+fn declared_queue_keeps_a_quiet_partition_for_its_named_groups() {
+    let away = pop("q", Some("a"), "away");
+    for (options, away, is_kept) in [
+        (Some("{}"), away.clone(), true),
+        (Some(r#"{"ttlMs":3600000}"#), away.clone(), true),
+        (Some(r#"{"groupExpiresMs":3600000}"#), away.clone(), true),
+        (Some(r#"{"ttlMs":600000}"#), away.clone(), false),
+        (Some(r#"{"groupExpiresMs":600000}"#), away.clone(), false),
+        (Some(DROP_OLDEST), away.clone(), false),
+        (Some("{}"), Pop { transient: true, ..away.clone() }, false),
+        (Some("{}"), pop("q", Some("a"), QUEUE_MODE_GROUP), false),
+        (None, away, false),
+    ] {
+        for mut broker in brokers() {
+            options.inspect(|options| broker.configure("q", options));
+            broker.take(away.clone());
+            broker.sleep(4 * IDLE_MS);
+            broker.run_short_of_overhead();
+            assert_eq!(broker.mesh.registry.cursors(), usize::from(is_kept), "{options:?}");
+
+            broker.push("q", "a", small(10)).unwrap();
+            broker.keep_reading(64_000);
+            assert_eq!(broker.take(away.clone()).len(), if is_kept { 10 } else { 0 });
+            broker.check();
+        }
+    }
+}
+
+/// Rule 7.
+#[test]
+fn limits_name_the_group_that_keeps_the_partitions() {
+    for (broker_bytes, expected) in [(8 << 20, "memory"), (1 << 30, "partition limit")] {
+        let config = MeshConfig { cores: 1, idle_ms: IDLE_MS, broker_bytes, ..config() };
+        let mut broker = Broker::with_config(config, false);
+        broker.configure("q", "{}");
+        broker.take(pop("q", Some("a"), "other"));
+        let mut visit = |room: usize| {
+            let id = broker.submit(Command::Pop(pop("q", Some(&room.to_string()), "hoarder")));
+            broker.wait(id).err().or_else(|| {
+                room.is_multiple_of(100).then(|| broker.sleep(10));
+                None
+            })
+        };
+        let rejection = (0..PARTITIONS_MAX).find_map(&mut visit).unwrap();
+        broker.sleep(2 * IDLE_MS);
+        for err in [rejection, broker.push("q", "new", small(1)).unwrap_err()] {
+            let text = err.to_string();
+            for part in [expected, r#""hoarder""#, "groupExpiresMs"] {
+                assert!(text.contains(part), "{text}");
+            }
+        }
+        broker.configure("q", r#"{"groupExpiresMs":60000}"#);
+        broker.sleep(2 * IDLE_MS);
+        broker.push("q", "new", small(1)).unwrap();
     }
 }
 
@@ -341,13 +418,11 @@ fn dead_cache_blocks_an_implicit_queue_only_once() {
 
 /// Rule 14.
 #[test]
-fn unread_partitions_make_room_once_their_messages_are_old() {
-    for (rooms, has_visitors) in [(1, false), (500, false), (50, true)] {
+fn partitions_that_readers_have_left_make_room_once_their_messages_are_old() {
+    for rooms in [1, 50, 500] {
         for mut broker in brokers() {
             for room in (0..rooms).map(|it| it.to_string()) {
-                if has_visitors {
-                    broker.take(pop("q", Some(&room), &room));
-                }
+                broker.take(pop("q", Some(&room), &room));
                 broker.push("q", &room, small(9_000 / rooms)).unwrap();
             }
             broker.keep_reading(IDLE_MS - 5_000);
@@ -358,8 +433,23 @@ fn unread_partitions_make_room_once_their_messages_are_old() {
 
             broker.push("q", "a", small(9_000)).unwrap();
             assert_full(&mut broker, 1);
-            assert_eq!(broker.backlog("0"), has_visitors.then_some((1_000, 180)));
+            assert_eq!(broker.backlog("0"), Some((1_000, 9_000 / rooms as u64)));
             broker.check();
+        }
+    }
+}
+
+/// Rule 14.
+#[test]
+fn partition_whose_reader_has_not_started_keeps_its_messages() {
+    let tool = Pop { transient: true, ..pop("q", Some("jobs"), "tool") };
+    for visitor in [None, Some(tool), Some(pop("q", None, "gone"))] {
+        for mut broker in brokers() {
+            visitor.iter().for_each(|pop| _ = broker.take(pop.clone()));
+            broker.push("q", "jobs", small(9_000)).unwrap();
+            broker.keep_reading(2 * IDLE_MS);
+            assert_full(&mut broker, 2_000);
+            assert_eq!(broker.take(pop("q", Some("jobs"), "worker")).len(), 9_000);
         }
     }
 }
@@ -380,6 +470,7 @@ fn old_messages_stay_unless_an_implicit_queue_is_read_only_with_auto_ack() {
             if is_declared {
                 broker.configure("q", "{}");
             }
+            broker.take(pop("q", Some("a"), "gone"));
             before.iter().for_each(|pop| _ = broker.take(pop.clone()));
             broker.push("q", "a", small(10_000)).unwrap();
             broker.sleep(2 * IDLE_MS);
@@ -395,7 +486,7 @@ fn unused_queue_keeps_its_messages_until_a_push_would_be_rejected() {
     for cores in [1, 5] {
         let mut broker = Broker::new(cores, false, IDLE_MS);
         broker.take(pop("empty", None, "worker"));
-        broker.take(lease("q", None, queen_types::QUEUE_MODE_GROUP));
+        broker.take(lease("q", None, QUEUE_MODE_GROUP));
         broker.push("q", "a", small(1_000)).unwrap();
         broker.configure("other", "{}");
         for bytes in [7 << 20, (1 << 20) - 1_000] {
@@ -405,6 +496,23 @@ fn unused_queue_keeps_its_messages_until_a_push_would_be_rejected() {
         assert_eq!((broker.length("q"), broker.length("empty")), (Some(1_000), None));
         broker.push("other", "a", small(1)).unwrap();
         assert_eq!(broker.length("q"), None);
+    }
+}
+
+/// Rule 15.
+#[test]
+fn unused_queue_keeps_its_messages_once_any_group_has_acked() {
+    for has_acked in [true, false] {
+        for (mut broker, partition) in cases() {
+            broker.push("q", "a", small(101)).unwrap();
+            let popped = broker.popped(Pop { batch: 1, ..lease("q", partition, QUEUE_MODE_GROUP) });
+            if has_acked {
+                broker.ack(QUEUE_MODE_GROUP, &popped, true);
+            }
+            broker.sleep(2 * IDLE_MS);
+            broker.run_short_of_overhead();
+            assert_eq!(broker.length("q"), has_acked.then_some(100));
+        }
     }
 }
 

@@ -15,6 +15,7 @@ mod gaps;
 mod generations;
 mod history;
 mod hops;
+mod inboxes;
 mod large_queues;
 mod late_groups;
 mod oversized_batches;

@@ -1,6 +1,6 @@
 //! Time in the model: TTL expiry, lease expiry and eligibility for idle collection.
 
-use queen_ephemeral::types::{AckOutcome, Tier};
+use queen_ephemeral::types::{AckOutcome, Policy, Tier};
 use queen_types::MonoTime;
 
 use super::model::{Message, Model, Phase, Queue, Ring, State};
@@ -114,8 +114,10 @@ impl Model {
         let has_named_group =
             (0..ring.is_held.len()).any(|it| ring.is_held[it] && !queue.is_default(it));
         let is_kept = groups.any(|(group, &holds)| holds && group.uses_acks && !group.holds_all);
+        let is_lossy = queue.options.policy == Policy::DropOldest || queue.options.ttl_ms.is_some();
         self.config.idle_ms > 0
             && !is_kept
+            && (is_lossy || !is_promised(queue, ring))
             && ring.is_empty()
             && !watched
             && (ring.touched.after_ms(self.config.idle_ms) <= self.now
@@ -124,8 +126,17 @@ impl Model {
 
     pub(crate) fn must_collect_ring(&self, queue: &Queue, ring: &Ring) -> bool {
         let since = queue.last_use.max(ring.busy);
-        self.may_collect_ring(queue, ring) && since.after_ms(self.config.idle_ms) <= self.now
+        self.may_collect_ring(queue, ring)
+            && !is_promised(queue, ring)
+            && since.after_ms(self.config.idle_ms) <= self.now
     }
+}
+
+/// Whether a named group of a declared queue holds the ring only by its name.
+fn is_promised(queue: &Queue, ring: &Ring) -> bool {
+    let mut holders = (0..ring.is_held.len()).filter(|&group| ring.is_held[group]);
+    queue.tier == Tier::Declared
+        && holders.any(|group| !queue.is_default(group) && !queue.groups[group].holds_all)
 }
 
 /// Expires messages at their TTL. Unread and pending messages count as skipped now; leased ones are

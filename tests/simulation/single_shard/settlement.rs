@@ -297,8 +297,10 @@ impl Queue {
         let Some(position) = positions.position(|msg| Some(msg.index) == index) else {
             return AckOutcome::Unknown;
         };
-        if !matches!(ring.messages[position].states[group], State::Leased(_)) {
-            return AckOutcome::Unknown;
+        match ring.messages[position].states[group] {
+            State::Leased(_) => {}
+            State::Pending { deliveries: 1.., .. } if status == AckStatus::Completed => {}
+            _ => return AckOutcome::Unknown,
         }
         if status == AckStatus::Completed {
             ring.messages[position].states[group] = State::Done;

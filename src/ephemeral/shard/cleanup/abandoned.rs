@@ -12,8 +12,8 @@
 //! | A group or cursor does not fit | Its queue | They skip, and are deleted |
 //!
 //! A returning consumer starts at the oldest stored message, so a shortage deletes a cursor only if
-//! none that it has received is stored. A ring is *unattended* if it has old messages and no cursor in
-//! use. These marks can be stale, so each effect starts with a review.
+//! none that it has received is stored. A ring is *unattended* if it has old messages, had a reader,
+//! and has no cursor in use. These marks can be stale, so each effect starts with a review.
 //!
 //! [`AbandonedQueues`]: crate::registry::AbandonedQueues
 
@@ -47,7 +47,7 @@ pub(crate) struct MemoryCheck {
 }
 
 impl Shard {
-    fn cursor_rules(&mut self, now: MonoTime, queue: QueueId) -> CursorRules {
+    pub(super) fn cursor_rules(&mut self, now: MonoTime, queue: QueueId) -> CursorRules {
         let local = &mut self.queues[queue];
         local.cursor_expiry.update(now, local.options.group_expires_ms);
         CursorRules::new(now, &self.registry, local)
@@ -96,7 +96,8 @@ impl Shard {
             }
         }
 
-        let oldest = ring.oldest_pushed().filter(|_| usize::from(count) == ring.cursors.len());
+        let is_left = ring.had_reader && usize::from(count) == ring.cursors.len();
+        let oldest = ring.oldest_pushed().filter(|_| is_left);
         let unattended_at = oldest.map_or(MonoTime::NEVER, |pushed| rules.old_at(pushed));
         ring.is_unattended = unattended_at <= now;
         ring.review_at = if ring.is_unattended { review_at } else { review_at.min(unattended_at) };

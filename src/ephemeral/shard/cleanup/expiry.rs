@@ -11,11 +11,9 @@
 use std::sync::Arc;
 
 use super::deadlines::{DeadlineKind, Entry, STALE_STEP_MAX};
-use crate::registry::PopMode;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::{Progress, Ring};
-use crate::shard::queue::LocalQueue;
 use crate::shard::{Effect, Shard};
 use crate::types::{Policy, Shortage, Tier};
 use queen_types::{MonoTime, limits};
@@ -23,18 +21,6 @@ use queen_types::{MonoTime, limits};
 /// The pause after expiry has reached the work limit of one event. Without it, every request would
 /// have to wait for that much expiry.
 pub(crate) const SLICE_INTERVAL_MS: u64 = 1;
-
-/// A group with more partitions than this probably uses each once, so its idle ones are collected.
-const KEPT_PARTITIONS_MAX: u32 = 4_096;
-
-/// Whether an idle ring must stay, because only its cursor says that a group that acks holds it.
-pub(super) fn is_kept_for_acks(queue: &LocalQueue, ring: &Ring) -> bool {
-    ring.cursors.iter().map(|cursor| &queue.groups[cursor.id]).any(|group| {
-        group.shared.mode() == PopMode::Ack
-            && !group.holds_all()
-            && group.shared.named_partitions() <= KEPT_PARTITIONS_MAX
-    })
-}
 
 impl Shard {
     /// Processes a bounded amount of due work. If more remains, [`Shard::next_deadline`] says when
@@ -163,12 +149,12 @@ impl Shard {
         let ring = &self.rings[key];
         let touched = ring.touched;
         if self.collection_at(self.idle_since(event.now, touched)) <= event.now && ring.is_idle() {
-            if !is_kept_for_acks(&self.queues[queue], ring) {
+            if !self.is_kept_for_groups(event.now, key) {
                 self.collect_ring(event.now, key);
                 return Progress::Finished;
             }
             // This starts another idle period, which must not extend the time that messages linger.
-            if !ring.can_shrink() {
+            if !self.rings[key].can_shrink() {
                 self.rings[key].touched = event.now;
             }
         }

@@ -4,6 +4,8 @@ pub(super) mod abandoned;
 mod cursor_rules;
 pub(super) mod deadlines;
 pub(super) mod expiry;
+pub(super) mod kept;
+pub(super) mod left_partitions;
 pub(super) mod linger;
 pub(super) mod reclaim;
 pub(super) mod unused;

@@ -88,6 +88,7 @@ impl Shard {
         };
         self.queues[selector.queue].groups[selector.group].shared.raise_mode(mode);
         if let Some(ring) = selector.ring {
+            self.rings[ring].had_reader |= !pop.transient;
             self.refresh_ring(event, ring);
         } else if pop.gaps {
             self.assume_dormant_losses(event, selector);
@@ -182,14 +183,14 @@ impl Shard {
         &mut self,
         event: &mut Event<'_>,
         tenant: TenantId,
-        queue: &str,
+        name: &str,
         group: &str,
         partition: Option<&str>,
     ) -> Result<RingSelector, RequestError> {
-        let existing = self.find_promoted_queue(event, tenant, queue);
+        let existing = self.find_promoted_queue(event, tenant, name);
         let queue = match existing {
             Some(queue) => queue,
-            None => self.find_or_create_queue(event, tenant, queue)?,
+            None => self.find_or_create_queue(event, tenant, name)?,
         };
         let mut selector = self.resolve_in_queue(event, queue, group, partition);
         if selector.is_err() && self.make_room_for_cursor(event, queue) {
@@ -199,7 +200,7 @@ impl Shard {
         if selector.is_err() && existing.is_none() {
             self.remove_queue(event, queue);
         }
-        selector
+        selector.map_err(|err| self.name_holder(tenant, name, err))
     }
 
     fn resolve_in_queue(

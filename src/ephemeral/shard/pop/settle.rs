@@ -57,6 +57,11 @@ impl Shard {
             self.statistics.acked +=
                 u64::from(outcome == AckOutcome::Acked && item.status == AckStatus::Completed);
         }
+        if let Some(queue) = queue
+            && outcomes.iter().any(|it| matches!(it, AckOutcome::Acked | AckOutcome::Redelivered))
+        {
+            self.queues[queue].shared.record_ack();
+        }
         Ok(Reply::Acked(outcomes))
     }
 
@@ -80,9 +85,14 @@ impl Shard {
                     && lease.attempts != attempts
                 {
                     on_outcome(AckOutcome::Unknown);
-                } else {
-                    on_outcome(ring.settle(now, options, group, sequence, status, changes));
+                    continue;
                 }
+                on_outcome(match ring.settle(now, options, group, sequence, status, changes) {
+                    AckOutcome::Unknown if status == AckStatus::Completed && attempts.is_none() => {
+                        ring.complete_late(now, options, group, sequence, changes)
+                    }
+                    outcome => outcome,
+                });
                 if !changes.redelivered.is_empty() {
                     break;
                 }

@@ -127,13 +127,13 @@ impl Shard {
                     if !self.was_evicting(event, tenant, push.queue.as_str())
                         && !self.free_memory(event, tenant, bytes)
                     {
-                        return Err(err);
+                        return Err(self.name_holder(tenant, push.queue.as_str(), err));
                     }
                     needed.memory_waits += 1;
                     needed.postpone();
                     return Ok(PushOutcome::Blocked);
                 }
-                Err(err) => return Err(err),
+                Err(err) => return Err(self.name_holder(tenant, push.queue.as_str(), err)),
             }
         }
         Err(Shard::REMOVED_REPEATEDLY)

@@ -12,6 +12,7 @@ use super::name_index::QueueKey;
 use crate::registry::{CURSOR_BYTES, DropCause, Hold, QueueRegistry, SharedQueue};
 use crate::routing;
 use crate::shard::cleanup::deadlines::DeadlineKind;
+use crate::shard::cleanup::kept::TOO_MANY_PARTITIONS;
 use crate::shard::cleanup::reclaim::CandidateId;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingRef};
@@ -245,6 +246,9 @@ impl Shard {
         let queue = &mut self.queues[ring.queue];
         queue.partitions.remove(&ring.partition);
         queue.shared.remove_partition();
+        if ring.had_reader {
+            self.left_partitions.insert(&queue.shared, &ring.partition, ring.had_deliveries());
+        }
         self.overhead.remove_ring(&queue.shared, &ring);
         self.reclaimer.remove(&queue.shared, CandidateId::Partition(key));
         assert_eq!(ring.slots.live(), 0, "dropped a ring with live messages");
@@ -309,9 +313,7 @@ impl Shard {
     pub(crate) fn check_partition_fits(&self, queue: QueueId) -> Result<(), RequestError> {
         let local = &self.queues[queue];
         if local.partitions.len() >= limits::PARTITIONS_MAX {
-            return Err(RequestError::QuotaExceeded {
-                text: "the queue has reached its partition limit; use fewer partitions",
-            });
+            return Err(TOO_MANY_PARTITIONS);
         }
         let cursors = local.wildcard_groups.len();
         local.shared.tenant().overhead().check_storage(cursors as i64 * CURSOR_BYTES)?;
@@ -358,6 +360,7 @@ impl Shard {
         let mut ring = Ring::new(Arc::clone(&partition), queue, serial, base);
         local.wildcard_groups.iter().for_each(|&group| ring.add_cursor(group));
         self.registry.update_cursors(0, ring.cursors.len());
+        ring.had_reader = self.left_partitions.contains(&local.shared, &partition);
         ring.touched = now;
         ring.version = local.version;
         self.overhead.update_ring(&local.shared, &mut ring);

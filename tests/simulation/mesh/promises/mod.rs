@@ -292,6 +292,7 @@ impl Run {
                 let acks = vec![AckItem { id, status, attempts: None }];
                 let group = GroupName::new(group).unwrap();
                 self.call(Command::Ack(Ack { queue: name("q"), group, acks })).unwrap();
+                self.oracle.has_acks = true;
             }
         }
     }
@@ -361,6 +362,7 @@ impl Run {
             if !self.oracle.messages.is_empty() || !self.oracle.groups.is_empty() {
                 self.oracle.remove_queue();
             }
+            self.oracle.has_acks = false;
             return;
         };
         let groups = queue.groups_since(0);

@@ -99,6 +99,9 @@ pub(super) struct Oracle {
     pub(super) last_use: MonoTime,
     /// The end of the idle time after the last pop in [`Mode::AutoAck`].
     pub(super) read_until: MonoTime,
+    /// The rooms that a pop has named, unless it was transient.
+    pub(super) asked: BTreeSet<Room>,
+    pub(super) has_acks: bool,
     pub(super) messages: BTreeMap<u64, Message>,
     pub(super) groups: BTreeMap<Name, Group>,
     /// Outlasts the cursors, unless they have expired or their group was deleted by a command.
@@ -143,6 +146,7 @@ impl Oracle {
         } else if room.is_none() && group.pops[&None].after_ms(IDLE_MS) <= self.now {
             group.no_gaps.clear();
         }
+        self.asked.extend(room.filter(|_| mode != Mode::Transient));
         group.pops.insert(room, self.now);
         group.last_use = self.now;
         self.last_use = self.now;
@@ -212,7 +216,10 @@ impl Oracle {
     /// Rule 14: the time from which a full queue that is being read may drop the message.
     fn unattended_at(&self, message: &Message) -> MonoTime {
         let groups = || self.groups.values();
-        if self.options.is_declared || groups().any(|it| it.mode == Mode::Ack) {
+        if self.options.is_declared
+            || !self.asked.contains(message.room)
+            || groups().any(|it| it.mode == Mode::Ack)
+        {
             return MonoTime::NEVER;
         }
         let room = Some(message.room);
@@ -315,7 +322,11 @@ impl Oracle {
         let is_abandoned = self.abandoned_at(group, room) <= self.now;
         let is_empty = room.is_some()
             && self.messages.values().all(|it| Some(it.room) != room || it.payload.is_unique());
-        let is_idle = is_empty && group.pops[&room].after_ms(IDLE_MS) <= self.now;
+        let is_promised = self.options.is_declared
+            && name != QUEUE_MODE_GROUP
+            && !is_abandoned
+            && !group.holds(None);
+        let is_idle = is_empty && !is_promised && group.pops[&room].after_ms(IDLE_MS) <= self.now;
         let is_dispensable = is_empty && name == QUEUE_MODE_GROUP && group.mode != Mode::Ack;
         let causes = [
             (self.has_expired(group, room), "cursor expired"),
@@ -400,7 +411,7 @@ impl Oracle {
         if self.unexpired() > 0 {
             assert!(self.shortage.broker || self.shortage.overhead);
             let mut named = self.groups.iter().filter(|&(&name, _)| name != QUEUE_MODE_GROUP);
-            assert!(named.all(|(_, it)| it.mode != Mode::Ack));
+            assert!(!self.has_acks && named.all(|(_, it)| it.mode != Mode::Ack));
             self.cover("queue deleted for memory");
         }
         self.messages.clear();

@@ -11,7 +11,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::expiry::is_kept_for_acks;
 use crate::registry::{Pressure, SharedQueue};
 use crate::shard::admin::sweep::RING_VISIT_STEPS;
 use crate::shard::collections::chunked_slab::ChunkedSlab;
@@ -235,12 +234,13 @@ impl Shard {
     /// Collects a ring if it is empty, unless a client could lose a message by that.
     fn reclaim_ring(&mut self, now: MonoTime, key: RingId, steps: &mut usize) {
         self.sync_ring(key);
+        let is_kept = self.is_kept_for_groups(now, key);
         let ring = &self.rings[key];
         let queue = &self.queues[ring.queue];
         *steps = steps.saturating_sub(ring.cursors.len());
         // With subscribers, a partition without cursors would not keep its next push.
-        let is_kept = ring.cursors.iter().any(|it| !queue.groups[it.id].shared.is_default())
-            || is_kept_for_acks(queue, ring)
+        let is_kept = is_kept
+            || ring.cursors.iter().any(|it| !queue.groups[it.id].shared.is_default())
             || queue.shared.forwards_pushes();
         let is_idle = ring.is_idle();
         let kept_bytes =

@@ -64,7 +64,9 @@ pub(crate) struct Ring {
     /// When a cursor may next be abandoned or expire, or the ring become unattended.
     pub(crate) review_at: MonoTime,
     pub(crate) abandoned: Option<Box<Abandoned>>,
-    /// Whether the last review found old messages in an implicit queue, and no cursor in use.
+    /// Whether a pop that was not transient has named the partition.
+    pub(crate) had_reader: bool,
+    /// Whether the last review found old messages in an implicit queue, whose reader has left.
     pub(crate) is_unattended: bool,
     /// The latest run of messages that subscribers have received, and only transient groups keep.
     sent_to_subscribers: Range<u64>,
@@ -109,6 +111,7 @@ impl Ring {
             recount: 0..0,
             review_at: MonoTime::NEVER,
             abandoned: None,
+            had_reader: false,
             is_unattended: false,
             sent_to_subscribers: 0..0,
             expired_before: MonoTime::ZERO,
@@ -151,6 +154,10 @@ impl Ring {
             deliveries: self.deliveries,
             reset_below: self.reset_below,
         })
+    }
+
+    pub(crate) fn had_deliveries(&self) -> bool {
+        self.deliveries > 0
     }
 
     fn cursor_count(&self) -> u16 {
@@ -513,6 +520,26 @@ impl Ring {
         } else {
             self.mark_consumed(sequence, ring_options, changes);
         }
+        AckOutcome::Acked
+    }
+
+    /// Completes a message that was delivered, and whose lease has ended.
+    #[cold]
+    pub(crate) fn complete_late(
+        &mut self,
+        now: MonoTime,
+        ring_options: RingOptions,
+        group: GroupId,
+        sequence: u64,
+        changes: &mut Changes,
+    ) -> AckOutcome {
+        let attempts = self.cursors[group].redeliveries.get(&sequence);
+        let slot = self.slots.get(sequence).filter(|_| attempts.is_some_and(|&it| it > 0));
+        if slot.is_none_or(|slot| self.is_expired(now, ring_options, slot)) {
+            return AckOutcome::Unknown;
+        }
+        self.cursor(group).redeliveries.remove(&sequence);
+        self.mark_consumed(sequence, ring_options, changes);
         AckOutcome::Acked
     }
 

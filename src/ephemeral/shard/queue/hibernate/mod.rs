@@ -31,6 +31,8 @@ pub(crate) struct HibernatedQueue {
     pub(crate) cursors: u32,
     /// Whether the queue's first group has named the ring.
     is_named: bool,
+    /// `Ring::had_reader`.
+    had_reader: bool,
     /// `Cursor::has_gap` of that cursor.
     pub(crate) has_gap: bool,
     /// See `LocalQueue::collects`.
@@ -130,6 +132,7 @@ impl Shard {
             },
             cursors: ring.as_ref().map_or(0, |ring| ring.cursors.len() as u32),
             is_named: ring.as_ref().is_some_and(|ring| ring.cursors.iter().any(Cursor::is_named)),
+            had_reader: ring.as_ref().is_some_and(|ring| ring.had_reader),
             has_gap: ring.as_ref().is_some_and(|ring| ring.cursors.iter().any(|it| it.has_gap)),
             collects: queue.collects,
             shared: queue.shared,
@@ -194,6 +197,7 @@ impl Shard {
                 Ring::from_checkpoint(Arc::clone(&partition), key, self.next_serial(), checkpoint);
             self.overhead.add_storage(&self.queues[key].shared, -(partition.len() as i64));
             ring.touched = hibernated.touched;
+            ring.had_reader = hibernated.had_reader;
             let queue = &mut self.queues[key];
             queue.wildcard_groups.iter().for_each(|&group| ring.add_cursor(group));
             if let Some(group) = first_group(queue).filter(|_| hibernated.is_named) {

@@ -217,16 +217,16 @@ fn auto_ack_by_only_group_frees_message() {
 }
 
 #[test]
-fn ack_after_lease_expiry_is_unknown() {
+fn only_a_success_applies_after_lease_expiry() {
     each_setup(|broker| {
         let queue = broker.queue("late-ack");
         queue.configure(json!({"leaseSeconds": 1}));
         queue.push(&[json!(1)]);
         let message = queue.pop_one("group=g");
         sleep(Duration::from_millis(1_100));
-        let outcome = queue.settle_one(Some("g"), &message.id, "completed");
-        assert_eq!(outcome, "unknown");
-        assert_eq!(queue.pop_one("group=g").attempts, 2);
+        assert_eq!(queue.settle_one(Some("g"), &message.id, "failed"), "unknown");
+        assert_eq!(queue.settle_one(Some("g"), &message.id, "completed"), "acked");
+        assert_eq!((queue.pop("group=g").len(), queue.held()), (0, (0, 0)));
     });
 }
 

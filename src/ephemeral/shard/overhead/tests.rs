@@ -161,7 +161,8 @@ impl Test {
 fn grant_limits_partitions() {
     let mut test = Test::new(true);
     let (count, err) = until_rejected(|number| test.pop(SMALL, pop(&format!("p{number}"), "g")));
-    assert!(matches!(err, RequestError::QuotaExceeded { .. }), "{err}");
+    let RequestError::PartitionsHeld { limit, .. } = &err else { panic!("{err}") };
+    assert!(matches!(**limit, RequestError::QuotaExceeded { .. }), "{err}");
     assert!(count > 1_000, "{count}");
     assert!(test.registry.overhead().used_bytes() < 3 * MIB);
     test.push(FIRST, "p", 1, 1).unwrap();
@@ -246,7 +247,8 @@ fn tenants_without_a_grant_share_the_overhead() {
     let mut test = Test::new(true);
     for (tenant, share) in [(FIRST, BROKER_BYTES / 2), (SECOND, BROKER_BYTES / 4)] {
         let (_, err) = until_rejected(|number| test.pop(tenant, pop(&format!("p{number}"), "g")));
-        assert!(matches!(err, RequestError::Unavailable { .. }), "{err}");
+        let RequestError::PartitionsHeld { limit, .. } = &err else { panic!("{err}") };
+        assert!(matches!(**limit, RequestError::Unavailable { .. }), "{err}");
         assert!((share / 2..share).contains(&test.overhead_of(tenant)));
     }
     test.push(SMALL, "p", 1, 1).unwrap();

@@ -238,23 +238,24 @@ pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {
                 .to_owned(),
         ));
     }
-    subscribe(client, &args.queue, args.count)
+    client.with_session(async |session| {
+        print_subscription(client, register(session.observe(&args.queue)).await?, args.count).await
+    })
 }
 
 pub(super) fn subscribe(client: &Client, topic: &str, count: Option<usize>) -> CliResult {
-    let left = count.unwrap_or(usize::MAX);
-    client.with_session(async |session| print_subscription(client, session, topic, left).await)
+    client.with_session(async |session| {
+        print_subscription(client, register(session.subscribe(topic)).await?, count).await
+    })
 }
 
-/// Prints up to `left` new messages of a topic. Once it has subscribed, it waits for an
-/// unavailable broker, and reports that time as a gap.
+/// Prints up to `count` new messages. It waits for an unavailable broker, and reports that time as a gap.
 async fn print_subscription(
     client: &Client,
-    session: &queen_rpc::Client,
-    topic: &str,
-    mut left: usize,
+    mut subscription: queen_rpc::Subscription,
+    count: Option<usize>,
 ) -> CliResult {
-    let mut subscription = register(session.subscribe(topic)).await?;
+    let mut left = count.unwrap_or(usize::MAX);
     while left > 0
         && let Some(event) = subscription.next().await
     {

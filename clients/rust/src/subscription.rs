@@ -97,6 +97,12 @@ impl Client {
         let label: Value = serde_json::from_slice(&json::encode(label)?).map_err(Error::invalid)?;
         Subscription::start(self, json!({"op": "subscribe", "queue": topic, "label": label})).await
     }
+
+    /// Like [`Client::subscribe`], but leaves the ephemeral queue of that name as it would be without
+    /// the subscription: pushes stay for its consumers, and it is deleted when it is unused.
+    pub async fn observe(&self, queue: &str) -> Result<Subscription, Error> {
+        Subscription::start(self, json!({"op": "subscribe", "queue": queue, "observe": true})).await
+    }
 }
 
 struct Subscriber {

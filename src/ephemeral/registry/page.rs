@@ -33,17 +33,29 @@ impl QueueRegistry {
     }
 
     /// Returns up to `limit` queues that match `prefix` and sort after `after`, in name order, and
-    /// whether more follow.
-    ///
-    /// Each stripe contributes a limited number of rows, which bounds lock hold times and keeps the
-    /// cost proportional to `limit`. If a stripe has more, the page ends at its last contributed
-    /// name. A page may therefore be short, but is empty only if nothing matches.
+    /// whether more follow. Omits the names that only observers use.
     pub fn page(
         &self,
         tenant: TenantId,
         after: Option<&str>,
         prefix: &str,
         limit: usize,
+    ) -> (Vec<Arc<SharedQueue>>, bool) {
+        self.page_where(tenant, after, prefix, limit, |queue| !queue.is_only_observed())
+    }
+
+    /// Like [`Self::page`], for the queues for which `is_listed` is true.
+    ///
+    /// Each stripe contributes a limited number of rows, which bounds lock hold times and keeps the
+    /// cost proportional to `limit`. If a stripe has more, the page ends at its last contributed
+    /// name. A page may therefore be short, but is empty only if nothing matches.
+    pub fn page_where(
+        &self,
+        tenant: TenantId,
+        after: Option<&str>,
+        prefix: &str,
+        limit: usize,
+        is_listed: impl Fn(&SharedQueue) -> bool,
     ) -> (Vec<Arc<SharedQueue>>, bool) {
         let after_key = after.map(|after| (tenant, after));
         let prefix_key = (tenant, prefix);
@@ -64,6 +76,7 @@ impl QueueRegistry {
                 .take_while(|queue| {
                     queue.tenant().id() == tenant && queue.name().starts_with(prefix)
                 })
+                .filter(|queue| is_listed(queue))
                 .map(Arc::clone);
             found.extend(matching.by_ref().take(stripe_limit));
             if matching.next().is_some() {

@@ -58,7 +58,7 @@ impl QueueRegistry {
         tenant: TenantId,
         after: Option<&str>,
     ) -> (Vec<Arc<SharedQueue>>, Option<Arc<str>>) {
-        let (mut queues, more) = self.page(tenant, after, "", REMATCH_PAGE_QUEUES);
+        let (mut queues, more) = self.page_where(tenant, after, "", REMATCH_PAGE_QUEUES, |_| true);
         let last = queues.last().filter(|_| more).map(|queue| Arc::clone(queue.name()));
         queues.retain(|queue| {
             // Excludes a concurrent declaration.

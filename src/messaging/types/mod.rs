@@ -17,5 +17,5 @@ pub use request::{Publish, QueueOperation, QueueRequest};
 pub use service_report::{
     CallError, OTHER_SERVICES, RecentCalls, ServiceLoad, ServiceReport, WorkerReport, WorkerTotals,
 };
-pub use topic::{Destination, LogAddress, Publication, Stream, TopicMessages};
+pub use topic::{Destination, LogAddress, LogKind, Publication, Stream, TopicMessages};
 pub use user_failures::UserFailures;

@@ -18,6 +18,17 @@ pub enum Stream {
     Members,
 }
 
+/// What the subscribers that share a log have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LogKind {
+    pub(crate) stream: Stream,
+    pub(crate) is_for_end_users: bool,
+    /// They only observe, so the queue behaves as it would without them. Links carry this after the
+    /// other fields.
+    #[serde(skip)]
+    pub(crate) is_for_observers: bool,
+}
+
 /// One registration of a shard's log with a queue, as that shard knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogAddress {

@@ -149,12 +149,16 @@ fn ephemeral_pop_neither_blocks_a_declared_queue_nor_repeats_messages() {
     assert_eq!(queue.pop_payloads("group=workers&batch=8"), numbers(4..8));
 }
 
-/// A running `subscribe` to the topic `q`. It never ends by itself, so dropping it kills it.
+/// A running `subscribe` or `tail` of the topic `q`. It never ends by itself, so dropping it kills it.
 pub(super) struct Tail(pub Child);
 
 impl Tail {
     pub(super) fn start(broker: &Broker) -> Tail {
-        let tail = Tail(Shell::at(broker).spawn("subscribe q"));
+        Tail::run(broker, "subscribe q")
+    }
+
+    pub(super) fn run(broker: &Broker, command: &str) -> Tail {
+        let tail = Tail(Shell::at(broker).spawn(command));
         let members =
             || broker.plain_client().get("/api/v1/ephemeral/queues/q/members").expect(200);
         eventually("tail has subscribed", || members()["members"] != json!([]));
@@ -193,6 +197,18 @@ fn subscribe_leaves_the_backlog_and_no_group() {
     drop(tail);
     assert_eq!(broker.queue_named("q").held().0, 2);
     assert_eq!(shell.run(&[("pop q -e -n 2", 0, "")]), "1\n2\n");
+}
+
+#[test]
+fn tail_neither_creates_nor_consumes_an_ephemeral_queue() {
+    let broker = BrokerBuilder::any().start();
+    let queue = broker.queue_named("q");
+    let mut tail = Tail::run(&broker, "tail -e q");
+    assert_eq!((queue.row(), queue.try_depth("").status), (None, 404));
+    assert_eq!(queue.delete(), (false, false));
+    queue.push(&numbers(0..2));
+    assert_eq!([(); 2].map(|()| read_line(&mut tail.0.stdout)), ["0", "1"]);
+    assert_eq!(queue.held().0, 2);
 }
 
 #[test]

@@ -2,14 +2,14 @@
 //!
 //! `cluster` delivers the messages in a random order, moves queues and breaks links. `calls` runs
 //! random clients on it and checks what they observe, and `scenarios`, `workloads` and `broadcasts` have fixed cases. `topics`
-//! does both with the clients of `audience`. `sessions` sends encoded frames through sessions.
+//! does both with the clients of `audience`. `observers` compares runs with and without them. `sessions` sends encoded frames through sessions.
 
 mod audience;
 mod broadcasts;
 mod calls;
 mod clients;
 mod cluster;
-
+mod observers;
 mod refusals;
 mod scenarios;
 mod sessions;

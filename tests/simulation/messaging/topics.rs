@@ -102,7 +102,7 @@ fn act(audience: &mut Audience, faults: Faults) {
 }
 
 /// Makes the queue store what is pushed.
-fn group_pop(queue: &'static str) -> Pop<'static> {
+pub(super) fn group_pop(queue: &'static str) -> Pop<'static> {
     Pop {
         queue: QueueName::new(queue).unwrap(),
         partition: None,

@@ -4,47 +4,69 @@ use std::any::Any;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
-use super::{ATTACHED, DEAD, FORWARDS_PUSHES, HELD_IN_USE, SharedQueue};
+use super::{KEPT, SharedQueue};
 use queen_types::MonoTime;
 
-/// Keeps a queue from being collected as idle. A queue has at most one, on its home shard; see
-/// [`Shard::attach`](crate::shard::Shard::attach).
+const ATTACHED: u8 = 1;
+const FORWARDS_PUSHES: u8 = 1 << 1;
+const HAS_SUBSCRIBERS: u8 = 1 << 2;
+const HAS_WORKERS: u8 = 1 << 3;
+
+/// Follows a queue, and by itself changes nothing about it. A queue has at most one, on its home shard;
+/// see [`Shard::attach`](crate::shard::Shard::attach).
 #[derive(Debug, derive_more::Deref)]
 pub struct Attachment(Arc<SharedQueue>);
 
 impl Attachment {
     /// Returns `None` if the queue is dead.
     pub(crate) fn new(queue: &Arc<SharedQueue>) -> Option<Attachment> {
-        let is_alive = queue.state.fetch_or(ATTACHED, Ordering::AcqRel) & DEAD == 0;
-        is_alive.then(|| Attachment(Arc::clone(queue)))
+        queue.attachment.fetch_or(ATTACHED, Ordering::SeqCst);
+        Some(Attachment(Arc::clone(queue))).filter(|queue| !queue.is_dead())
+    }
+
+    /// Keeps the queue from being collected as idle, unless that has already happened.
+    pub fn keep(&self) {
+        self.state.fetch_or(KEPT, Ordering::AcqRel);
+    }
+
+    /// Ends [`Self::keep`], and restarts the idle time.
+    pub fn release_keep(&self, now: MonoTime) {
+        self.touch(now);
+        self.state.fetch_and(!KEPT, Ordering::AcqRel);
     }
 
     /// Sets whether every later push, on any shard, causes a
-    /// [`QueueEvent::Pushed`](crate::shard::QueueEvent::Pushed). Without a consumer group, its
-    /// messages then only linger. The flag also exempts the queue from `queueExpiresMs`, and its
-    /// partitions from early collection.
+    /// [`QueueEvent::Pushed`](crate::shard::QueueEvent::Pushed).
     pub fn set_forwards_pushes(&self, forwards: bool) {
         self.set_flag(FORWARDS_PUSHES, forwards);
     }
 
-    /// Sets whether the queue is exempt from `queueExpiresMs`, and restarts that period.
-    pub fn set_in_use(&self, now: MonoTime, is_in_use: bool) {
-        self.set_flag(HELD_IN_USE, is_in_use);
+    /// Sets whether a forwarded push counts as consumed, so that without a consumer group its messages
+    /// only linger. That also exempts the queue from `queueExpiresMs`, and its partitions from early
+    /// collection.
+    pub fn set_has_subscribers(&self, has_subscribers: bool) {
+        self.set_flag(HAS_SUBSCRIBERS, has_subscribers);
+    }
+
+    /// Sets whether workers exempt the queue from `queueExpiresMs`, and restarts that period.
+    pub fn set_has_workers(&self, now: MonoTime, has_workers: bool) {
+        self.set_flag(HAS_WORKERS, has_workers);
         self.renew(now);
     }
 
-    fn set_flag(&self, flag: u64, is_set: bool) {
+    fn set_flag(&self, flag: u8, is_set: bool) {
         if is_set {
-            self.state.fetch_or(flag, Ordering::SeqCst);
+            self.attachment.fetch_or(flag, Ordering::SeqCst);
         } else {
-            self.state.fetch_and(!flag, Ordering::SeqCst);
+            self.attachment.fetch_and(!flag, Ordering::SeqCst);
         }
     }
 }
 
 impl Drop for Attachment {
     fn drop(&mut self) {
-        self.set_flag(ATTACHED | FORWARDS_PUSHES | HELD_IN_USE, false);
+        self.attachment.store(0, Ordering::SeqCst);
+        self.state.fetch_and(!KEPT, Ordering::AcqRel);
     }
 }
 
@@ -70,17 +92,31 @@ impl SharedQueue {
         self.cold.get()?.extension.0.get()?.downcast_ref()
     }
 
+    #[inline]
+    fn has_flag(&self, flags: u8) -> bool {
+        self.attachment.load(Ordering::SeqCst) & flags != 0
+    }
+
     /// See [`Attachment::set_forwards_pushes`].
     #[inline]
     pub fn forwards_pushes(&self) -> bool {
-        self.state.load(Ordering::SeqCst) & FORWARDS_PUSHES != 0
+        self.has_flag(FORWARDS_PUSHES)
+    }
+
+    pub(crate) fn has_subscribers(&self) -> bool {
+        self.has_flag(HAS_SUBSCRIBERS)
+    }
+
+    pub(crate) fn has_workers_or_subscribers(&self) -> bool {
+        self.has_flag(HAS_WORKERS | HAS_SUBSCRIBERS)
     }
 
     pub(crate) fn is_attached(&self) -> bool {
-        self.state.load(Ordering::Acquire) & ATTACHED != 0
+        self.has_flag(ATTACHED)
     }
 
-    pub(crate) fn is_held_in_use(&self) -> bool {
-        self.state.load(Ordering::Acquire) & HELD_IN_USE != 0
+    /// Whether this is a placeholder that only observers use. For other clients, it does not exist.
+    pub(crate) fn is_only_observed(&self) -> bool {
+        self.is_placeholder() && self.state.load(Ordering::Acquire) & KEPT == 0
     }
 }

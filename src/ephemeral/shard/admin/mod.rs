@@ -146,7 +146,7 @@ impl Shard {
         name: &str,
     ) -> Option<Reply> {
         let not_found = Reply::Deleted { deleted: false, declared: false };
-        let Some(queue) = self.find_queue(event, tenant, name) else {
+        let Some(queue) = self.find_listed_queue(event, tenant, name) else {
             return Some(not_found);
         };
         let shared = Arc::clone(&self.queues[queue].shared);
@@ -270,7 +270,7 @@ impl Shard {
         name: &str,
         group_filter: Option<&str>,
     ) -> Result<Option<Reply>, RequestError> {
-        let Some(queue) = self.find_queue(event, tenant, name) else {
+        let Some(queue) = self.find_listed_queue(event, tenant, name) else {
             return Err(RequestError::QueueNotFound { queue: name.into() });
         };
         let charge = self.reserve_depth(request_id.peer(), queue)?;

@@ -14,7 +14,7 @@ use super::deadlines::{DeadlineKind, Entry, STALE_STEP_MAX};
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::{Progress, Ring};
-use crate::shard::{Effect, Shard};
+use crate::shard::{Effect, QueueEvent, Shard};
 use crate::types::{Policy, Shortage, Tier};
 use queen_types::{MonoTime, limits};
 
@@ -383,6 +383,9 @@ impl Shard {
         let queue_ref = local.queue_ref();
         if !self.registry.collect(&shared) {
             return false;
+        }
+        if shared.is_attached() && local.home == self.settings.shard {
+            event.notify(QueueEvent::Removed(queue_ref.clone()));
         }
         self.drop_queue(key);
         self.send_refresh(event, &queue_ref, shared.shards());

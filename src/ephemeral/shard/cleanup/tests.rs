@@ -94,7 +94,9 @@ impl Test {
     fn subscribe(&mut self) -> Attachment {
         let tenant = self.shard.registry.tenant(TenantId::DEFAULT).unwrap();
         let attachment = self.shard.attach(self.now, &tenant, "q", &mut Vec::new()).unwrap();
+        attachment.keep();
         attachment.set_forwards_pushes(true);
+        attachment.set_has_subscribers(true);
         attachment
     }
 }

@@ -167,7 +167,9 @@ impl Shard {
             end <= event.now
         });
         timer.queue.since = timer.queue.since.max(last_use);
-        let is_in_use = shared.waiters() > 0 || shared.is_held_in_use() || shared.forwards_pushes();
+        let is_in_use = shared.waiters() > 0
+            || shared.has_workers_or_subscribers()
+            || shared.is_only_observed();
         let end = timer.queue.end(if is_in_use { event.now } else { last_use });
         timer.armed = next.min(end).max(event.now.after_ms(self.settings.ttl_tick_ms));
         if timer.armed == MonoTime::NEVER {

@@ -246,6 +246,7 @@ impl Shard {
     fn store(&mut self, event: &mut Event<'_>, key: RingId, push: &mut Push<'_>) -> Pushed {
         let local = &self.queues[self.rings[key].queue];
         let forwards_pushes = local.shared.forwards_pushes();
+        let is_received = forwards_pushes && local.shared.has_subscribers();
         if forwards_pushes {
             event.notify(QueueEvent::Pushed {
                 queue: Arc::clone(&local.shared),
@@ -283,7 +284,7 @@ impl Shard {
         let groups = ring.cursors.awake_ids();
         let is_transient =
             |it: &Cursor| self.queues[queue].groups[it.id].shared.mode() == PopMode::Transient;
-        if forwards_pushes && ring.cursors.iter().all(is_transient) {
+        if is_received && ring.cursors.iter().all(is_transient) {
             let options = self.ring_options(queue);
             self.with_ring(key, |ring, changes| {
                 ring.retire_unclaimed(result.count, options, changes)

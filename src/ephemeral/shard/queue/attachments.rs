@@ -47,10 +47,9 @@ impl Shard {
         result
     }
 
-    /// Ends an attachment. That removes a placeholder, and restarts the idle time of any other queue.
+    /// Ends an attachment. That removes a placeholder.
     pub fn detach(&mut self, now: MonoTime, attachment: Attachment, effects: &mut Vec<Effect>) {
         let queue = Arc::clone(&attachment);
-        queue.touch(now);
         drop(attachment);
         let event = &mut Event::new(now, effects);
         if let Some(key) = self.find_local_queue(event, queue.tenant().id(), queue.name())

@@ -119,6 +119,17 @@ impl Shard {
             .filter(|&key| !self.queues[key].shared.is_placeholder())
     }
 
+    /// Like `find_queue`, but ignores a name that only observers use.
+    pub(crate) fn find_listed_queue(
+        &mut self,
+        event: &mut Event<'_>,
+        tenant: TenantId,
+        name: &str,
+    ) -> Option<QueueId> {
+        self.find_queue(event, tenant, name)
+            .filter(|&key| !self.queues[key].shared.is_only_observed())
+    }
+
     pub(crate) fn find_or_create_queue(
         &mut self,
         event: &mut Event<'_>,
@@ -135,6 +146,10 @@ impl Shard {
         }
         let shared = self.registry.find_or_create(shard, &shared_tenant, name)?;
         shared.touch(event.now);
+        if shared.is_attached() {
+            // The period of `queueExpiresMs` has been running for its placeholder.
+            shared.renew(event.now);
+        }
         if self.settings.implicit_idle_ms > 0 {
             let generation = shared.generation();
             self.reclaimer.insert(event.now, &shared, CandidateId::Queue { generation });

@@ -312,7 +312,7 @@ fn unread_requests_expire() {
 fn tail_on_a_service_changes_nothing() {
     let broker = BrokerBuilder::any().start();
     let queue = broker.queue_named("q");
-    let mut tail = Tail::start(&broker);
+    let mut tail = Tail::run(&broker, "tail -e q");
     let mut clients = LANGUAGES.map(|language| connect(language, &broker));
     let tags = clients.each_mut().map(|client| client.start(command("request", "q", 0)));
     for (client, tag) in clients.iter_mut().zip(tags) {

@@ -241,7 +241,7 @@ impl Shard {
         // With subscribers, a partition without cursors would not keep its next push.
         let is_kept = is_kept
             || ring.cursors.iter().any(|it| !queue.groups[it.id].shared.is_default())
-            || queue.shared.forwards_pushes();
+            || queue.shared.has_subscribers();
         let is_idle = ring.is_idle();
         let kept_bytes =
             if is_idle && is_kept { self.overhead.bytes_with_cursors(ring) } else { 0 };

@@ -228,7 +228,7 @@ fn partitions_of_a_queue_with_subscribers_are_kept() {
         &mut test.shards[usize::from(routing::owner(test.tenant, "replies", DEFAULT_PARTITION, 2))];
     let subscriber = home.attach(test.now, &tenant, "replies", &mut Vec::new()).unwrap();
     for has_subscribers in [true, false] {
-        subscriber.set_forwards_pushes(has_subscribers);
+        subscriber.set_has_subscribers(has_subscribers);
         test.request(REQUESTS / 2);
         assert_eq!(test.has_partition("a"), has_subscribers);
     }

@@ -30,6 +30,6 @@ pub use error::{
     ApiError, ErrorBody, ErrorEnvelope, ErrorKind, Failure, FieldError, OperationError, ROLLED_BACK,
 };
 pub use excerpt::excerpt;
-pub use request::{Request, query_flag, query_values};
+pub use request::{Request, key_without_value, query_flag, query_values};
 pub use response::JsonResponse;
 pub use response::{JSON, write_json_response};

@@ -64,7 +64,8 @@ impl<'a> Request<'a> {
     /// Deserializes the query string.
     ///
     /// # Errors
-    /// 400 if it is not UTF-8, has an unknown or repeated parameter, or does not match `T`.
+    /// 400 if it is not UTF-8, has an unknown or repeated parameter or one without `=`, or does not
+    /// match `T`.
     pub fn query<T: Deserialize<'a>>(&self) -> Result<T, ApiError> {
         self.query_allowing(&[])
     }
@@ -79,6 +80,7 @@ impl<'a> Request<'a> {
                 return Err(ApiError::bad_request(unknown_name("parameter", &key, &known)));
             }
         }
+        require_values(self.raw_query).map_err(ApiError::bad_request)?;
         serde_urlencoded::from_bytes(self.raw_query)
             .map_err(|err| ApiError::bad_request(format!("invalid query: {err}")))
     }
@@ -119,7 +121,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Returns the values of `keys` in a query string. Other keys are errors.
+/// Returns the values of `keys` in a query string. Other keys, and keys without `=`, are errors.
 ///
 /// Hot routes use this instead of [`Request::query`]: it allocates only for values with escapes.
 pub fn query_values<'a, const COUNT: usize>(
@@ -137,7 +139,20 @@ pub fn query_values<'a, const COUNT: usize>(
             return Err(format!("the query has {} more than once", keys[index]));
         }
     }
+    if !rest.is_empty() {
+        require_values(rest)?;
+    }
     Ok(values)
+}
+
+/// Returns the first key of a query string that has no `=`. An empty value, as in `key=`, is a value.
+pub fn key_without_value(query: &[u8]) -> Option<Cow<'_, str>> {
+    let mut keys = query.split(|&byte| byte == b'&').filter(|pair| !pair.contains(&b'='));
+    keys.find_map(|key| Some(form_pairs(key).next()?.ok()?.0))
+}
+
+fn require_values(query: &[u8]) -> Result<(), String> {
+    key_without_value(query).map_or(Ok(()), |key| Err(format!("{key} needs a value")))
 }
 
 /// Stores values up to the first pair with an escape or an unknown or repeated key. Returns the rest.

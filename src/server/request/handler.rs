@@ -22,6 +22,7 @@ use super::verification::VerificationQueue;
 use crate::core::{Response, ShardCore, Submission};
 use crate::monitoring::{BrokerState, BrokerView, Monitor};
 use crate::notifiers::CoreNotifiers;
+use crate::routing::openapi;
 use crate::routing::router::{self, Intent, Route, Routed, Router, rejected_tag};
 use crate::{EngineHandle, Status};
 use queen_api::{ApiError, BodyBytes};
@@ -265,7 +266,7 @@ impl RequestHandler {
     ) -> Handled {
         let tenant = request.tenant;
         let outcome = match intent {
-            Err(err) => Submission::error(err),
+            Err(err) => Submission::error(openapi::name_values(route, request.raw_query, err)),
             Ok(intent) if self.may_relay() && self.needs_relay(tenant, &intent, request_id) => {
                 let relayed = match intent {
                     Intent::Listing(listing) => {

@@ -2,7 +2,7 @@
 
 #[cfg(test)]
 mod durable_routes_test;
-mod openapi;
+pub(super) mod openapi;
 pub(super) mod router;
 pub(super) mod routes;
 mod scope;

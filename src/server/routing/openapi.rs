@@ -12,7 +12,7 @@ use super::router::Route;
 use super::routes::ROUTES;
 use crate::monitoring::{BrokerState, LocalResponse};
 use queen_api::openapi::{Doc, Tag};
-use queen_api::{ApiError, ErrorBody, JSON, Request};
+use queen_api::{ApiError, ErrorBody, JSON, Request, key_without_value};
 use queen_auth::TENANT_HEADER;
 
 pub(crate) const DOC: Doc = Doc::new(Tag::System, "Get the OpenAPI document")
@@ -137,6 +137,29 @@ fn parameters(route: &Route, doc: &Doc, generator: &mut SchemaGenerator) -> Vec<
         parameters.push(json!({"$ref": "#/components/parameters/Tenant"}));
     }
     parameters
+}
+
+/// Makes the 400 for a query parameter without a value name its values, which the parsers of query
+/// strings do not know. Returns other errors unchanged.
+#[cold]
+pub(crate) fn name_values(route: &Route, query: &[u8], err: ApiError) -> ApiError {
+    let (Some(doc), Some(key), 400) = (route.doc, key_without_value(query), err.status()) else {
+        return err;
+    };
+    let settings = SchemaSettings::default().with(|settings| settings.inline_subschemas = true);
+    let parameters = parameters(route, doc, &mut settings.into_generator());
+    let parameter = parameters.iter().find(|it| it["in"] == "query" && it["name"] == *key);
+    let Some(schema) = parameter.map(|parameter| &parameter["schema"]) else {
+        return err;
+    };
+    let values = match (schema["enum"].as_array(), schema["type"].as_str()) {
+        (Some(values), _) => Vec::from_iter(values.iter().filter_map(Value::as_str)),
+        (_, Some("boolean")) => vec!["true", "false"],
+        (_, Some("integer")) => vec!["NUMBER"],
+        _ => vec!["TEXT"],
+    };
+    let forms = Vec::from_iter(values.iter().map(|value| format!("{key}={value}")));
+    ApiError { message: format!("{key} needs a value; write {}", forms.join(" or ")), ..err }
 }
 
 /// Converts rustdoc to plain Markdown, and removes empty descriptions.

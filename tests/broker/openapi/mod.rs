@@ -144,6 +144,38 @@ fn every_route_is_described_under_a_unique_name() {
 }
 
 #[test]
+fn query_parameter_without_a_value_is_rejected() {
+    let broker = BrokerBuilder::any().start();
+    let (document, mut client) = (Document::fetch(&broker), broker.plain_client());
+    let mut failures = Vec::new();
+    for (method, pattern, operation) in document.operations() {
+        let path = pattern.replace(['{', '}'], "");
+        for parameter in items(&operation["parameters"]).filter(|it| it["in"] == "query") {
+            let name = parameter["name"].as_str().unwrap();
+            let schema = document.resolve(&parameter["schema"]);
+            let mut values = Vec::from_iter(items(&schema["enum"]).filter_map(Value::as_str));
+            values.extend(
+                types(schema).contains(&"boolean").then_some(["true", "false"]).iter().flatten(),
+            );
+            let response = client.request(&method, &format!("{path}?{name}"), None);
+            let text = response.text();
+            let is_explained = text.contains(&format!("{name} needs a value; write {name}="))
+                && values.iter().all(|value| text.contains(&format!("{name}={value}")));
+            if response.status != 400 || !is_explained {
+                failures.push(format!("{method} {path}?{name}: {} {text}", response.status));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+
+    let pop = "/api/v1/ephemeral/pop?queue=q";
+    for query in ["&gaps", "&autoAck&batch=1", "&batch=1&auto%41ck&"] {
+        client.get(&format!("{pop}{query}")).assert_error(400, "ephemeral_bad_request");
+    }
+    client.get(&format!("{pop}&&gaps=&autoAck=&group=&")).expect(200);
+}
+
+#[test]
 fn api_reference_is_current() {
     let expected = reference::render(&Document::fetch(&BrokerBuilder::any().start()));
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/api-reference.md");

@@ -1,4 +1,4 @@
--- eight pipelined push/pop pairs per write
+-- eight pushes and eight pops per write
 
 -- wrk would ignore a load error and request the URL itself.
 local directory = debug.getinfo(1, "S").source:match("^@(.-)[^/]*$")
@@ -18,12 +18,12 @@ scenario.define({
   kinds = { "push", "pop" },
   -- wrk's coordinated-omission correction assumes one request per write.
   note = "ignore the latencies above: wrk does not account for pipelining",
-  -- A connection's requests to one partition execute in order. Each pop follows its own push, so
-  -- it finds a message regardless of other connections.
+  -- The pops run after their own pushes, so each finds a message regardless of other connections.
+  -- Only consecutive requests to one route overlap, so pushes and pops do not alternate.
   init = function()
     next_batch = scenario.cycle(function(queue)
-      local pair = wire.push(queue) .. wire.pop(queue, "&partition=Default&autoAck=true")
-      return string.rep(pair, pairs_per_write)
+      local pop = wire.pop(queue, "&partition=Default&autoAck=true")
+      return string.rep(wire.push(queue), pairs_per_write) .. string.rep(pop, pairs_per_write)
     end)
   end,
 })

@@ -15,7 +15,7 @@
 //!    outcomes of those in flight.
 //! 3. A rejected request fails, instead of being rerouted, if a later one may have been executed.
 //!
-//! Long polls are exempt from rules 2 and 3, since later requests overtake them anyway.
+//! Long polls are exempt from rules 2 and 3, since only other pops can be pending with them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -24,6 +24,8 @@ pub(super) struct PendingBody {
     framing: BodyFraming,
     /// At least one body byte has been received.
     started: bool,
+    /// A complete body is kept while its request is held.
+    is_complete: bool,
     /// The size that the body may reach with its current charge.
     admitted_bytes: usize,
     charge: BufferCharge,
@@ -58,6 +60,7 @@ impl PendingBody {
             bytes: BytesMut::new(),
             framing,
             started: false,
+            is_complete: false,
             admitted_bytes: if is_large { 0 } else { UNBUDGETED_BYTES },
             charge: BufferCharge::NONE,
         })
@@ -74,7 +77,7 @@ impl PendingBody {
             (_, ..=MEDIUM_BUFFER_BYTES) => MEDIUM_BUFFER_BYTES,
             (BodyFraming::Chunked { bytes_max, .. }, _) => *bytes_max,
         };
-        (bytes > self.admitted_bytes).then_some(bytes)
+        (bytes > self.admitted_bytes && !self.is_complete).then_some(bytes)
     }
 
     /// Lets the body grow to `bytes`, if `budget` allows that.
@@ -100,7 +103,8 @@ impl PendingBody {
     /// Consumes body bytes from `input`. Returns whether the body is complete.
     pub(super) fn feed(&mut self, input: &mut Input) -> Result<bool, ParseError> {
         self.started |= !input.is_empty();
-        match &mut self.framing {
+        self.is_complete = match &mut self.framing {
+            _ if self.is_complete => true,
             BodyFraming::Length(length) => {
                 let length = *length;
                 let count = (length - self.bytes.len()).min(input.unread().len());
@@ -109,14 +113,15 @@ impl PendingBody {
                     self.bytes.extend_from_slice(&input.unread()[..count]);
                     input.consume(count);
                 }
-                Ok(self.bytes.len() == length)
+                self.bytes.len() == length
             }
             BodyFraming::Chunked { decoder, .. } => {
                 let progress = decoder.decode(input.unread(), &mut self.bytes)?;
                 input.consume(progress.consumed);
-                Ok(progress.complete)
+                progress.complete
             }
-        }
+        };
+        Ok(self.is_complete)
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
@@ -133,9 +138,9 @@ impl PendingBody {
     }
 
     /// Lends the buffer for a direct socket read, along with the number of bytes to read.
-    /// Returns `None` for chunked bodies, which must pass through the decoder.
+    /// Returns `None` for a complete body, and for a chunked one, which must pass through the decoder.
     pub(super) fn lend(&mut self) -> Option<(BytesMut, usize)> {
-        let BodyFraming::Length(length) = self.framing else {
+        let (&BodyFraming::Length(length), false) = (&self.framing, self.is_complete) else {
             return None;
         };
         assert!(self.bytes.len() < length);

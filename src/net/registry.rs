@@ -231,7 +231,8 @@ impl<S: HttpService> Connections<S> {
         true
     }
 
-    /// Stores a tag with a pending request, for [`HttpService::on_deferred_response`].
+    /// Stores a tag with a pending request, for [`HttpService::on_deferred_response`] and
+    /// [`HttpService::may_overlap`].
     pub fn set_tag(&self, request_id: RequestId, tag: RequestTag) {
         if let Some(handle) = self.handle_for(request_id)
             && let Some(slot) = handle.outbox.borrow_mut().tag(request_id.request)

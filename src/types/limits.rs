@@ -261,6 +261,10 @@ pub const LOAD_STEP_ROWS: i32 = 500;
 /// cancelled continues for this long.
 pub const HALF_CLOSE_GRACE_MS: u64 = 2_000;
 
+/// A pop that has waited longer than this when a FIN arrives takes no messages. The FIN looks like a
+/// half-close, but such a client has usually left, and messages written to it would be lost.
+pub const HALF_CLOSE_WINDOW_MS: u64 = 500;
+
 /// Maximum dead letters per bulk replay or purge, which keeps its commit short.
 pub const DLQ_BULK_ROWS_MAX: i32 = 1_000;
 

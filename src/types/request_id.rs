@@ -105,7 +105,7 @@ impl RequestId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ConnectionKey(u64);
 
-/// The data that the metrics need when a request's response is ready.
+/// The route of a pending request, and the data that the metrics need when its response is ready.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestTag {
     /// Position in the route table.

@@ -5,18 +5,74 @@
 use std::io;
 use std::rc::Rc;
 
-use super::{ConnectionTask, Disconnected};
+use super::{BlockedOn, ConnectionTask, Disconnected};
 use crate::HttpService;
 use crate::deadline::ConnectionKey;
 use crate::handle::Hangup;
 use crate::registry::Shared;
 use queen_runtime::{self as runtime, HangupWatcher};
+use queen_types::limits::UNBUDGETED_BYTES;
 
 impl<S: HttpService> ConnectionTask<S> {
+    /// Whether to read during a wait for a response. After EOF the socket stays readable, so polling
+    /// it would spin.
+    ///
+    /// A little input is read behind a held request, because the watcher cannot see a `close_notify`.
+    /// At shutdown that would let a client keep its pipeline from ever ending.
+    pub(super) fn may_read(&self, blocked_on: BlockedOn) -> bool {
+        match blocked_on {
+            BlockedOn::Input => !self.half_closed,
+            BlockedOn::Output => false,
+            BlockedOn::Order => {
+                self.handle.hangup.get() != Hangup::Received
+                    && self.input.unread().len() < UNBUDGETED_BYTES
+                    && !self.core.is_stopping()
+            }
+        }
+    }
+
+    /// Handles an EOF while requests are pending. If one is held, the EOF is read again after it.
+    pub(super) fn handle_eof(&mut self, has_parked: bool) -> Result<(), Disconnected> {
+        self.handle.hangup.set(Hangup::Received);
+        if has_parked {
+            return self.abandon_responses();
+        }
+        if !self.order.is_held() {
+            self.half_closed = true;
+            self.reject_if_malformed();
+            self.handle.outbox.borrow_mut().seal();
+        }
+        self.end_long_polls();
+        Ok(())
+    }
+
+    /// Gives up on responding, because a request gets no response. If a hangup is the cause, the
+    /// writes that are held behind it still run. Otherwise the connection ends.
+    pub(super) fn abandon_responses(&mut self) -> Result<(), Disconnected> {
+        if !self.order.is_held() || self.handle.hangup.get() != Hangup::Received {
+            return Err(Disconnected);
+        }
+        self.cancel_unfinished();
+        self.handle.outbox.borrow_mut().reopen();
+        self.order.mute();
+        Ok(())
+    }
+
+    /// Requeues the messages of unsent responses, and cancels the pending requests.
+    pub(super) fn cancel_unfinished(&self) {
+        let unfinished = self.handle.outbox.borrow_mut().tear_down();
+        for delivery in unfinished.deliveries {
+            self.core.service().requeue(delivery);
+        }
+        for request in unfinished.pending {
+            self.core.cancel(self.handle.request_id(request));
+        }
+    }
+
     /// Called before each wait during which the socket is not read. After a hangup, the unread
     /// requests are still served, because the client may only have closed its sending side.
     ///
-    /// Returns whether it has passed requests to the service, which may have completed them.
+    /// Returns whether it may have ended requests.
     pub(super) fn check_hangup(&mut self) -> Result<bool, Disconnected> {
         match self.handle.hangup.get() {
             Hangup::Unwatched => match self.watch() {
@@ -25,7 +81,7 @@ impl<S: HttpService> ConnectionTask<S> {
             },
             Hangup::Watched => {}
             Hangup::Received if self.handle.outbox.borrow().has_parked() => {
-                return Err(Disconnected);
+                return self.abandon_responses().map(|()| true);
             }
             Hangup::Received => return Ok(self.end_long_polls()),
         }
@@ -34,7 +90,8 @@ impl<S: HttpService> ConnectionTask<S> {
 
     /// Asks the service, once per request, to finish the pending requests without long-polling.
     /// Returns whether there were any new ones.
-    pub(super) fn end_long_polls(&mut self) -> bool {
+    fn end_long_polls(&mut self) -> bool {
+        self.order.on_hangup();
         let outstanding = self.handle.outbox.borrow().outstanding();
         let requests = outstanding.start.max(self.half_closed_requests)..outstanding.end;
         self.half_closed_requests = outstanding.end;

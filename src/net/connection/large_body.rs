@@ -90,8 +90,13 @@ impl<S: HttpService> ConnectionTask<S> {
             }
             Ok(true) => self.continue_due = false,
         }
+        let head = parse_again(&pending.head, slots);
+        if self.order.hold(self.core.service(), &self.handle, &head) {
+            self.body = Some(pending);
+            return Dispatch::Progress;
+        }
         self.largest_request_bytes = self.largest_request_bytes.max(pending.unbudgeted_bytes());
-        if self.core.service().is_expensive(&parse_again(&pending.head, slots), pending.bytes()) {
+        if self.core.service().is_expensive(&head, pending.bytes()) {
             self.undecoded = Some(pending);
             return Dispatch::Incomplete;
         }

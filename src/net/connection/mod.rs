@@ -1,10 +1,11 @@
-//! The task that serves one connection. Each iteration reads once, dispatches every complete
-//! request, and sends all ready responses in a single write.
+//! The task that serves one connection. Each iteration reads once, dispatches the complete requests
+//! that need not wait for earlier ones, and sends all ready responses in a single write.
 
 mod admission;
 mod hangup;
 mod large_body;
 mod memory;
+mod order;
 
 use std::future::poll_fn;
 use std::io;
@@ -22,6 +23,7 @@ use super::registry::{HandleOf, Shared};
 use super::staged_close::close_in_stages;
 use super::{Body, Decoded, Deferral, Disposition, HttpService, Request};
 use memory::NO_ROOM_FOR_HEAD;
+use order::RequestOrder;
 use queen_http::{
     self as http, FieldSlots, Framing, Head, HeadScan, ParseError, ParsedHead, ResponseStyle,
 };
@@ -53,6 +55,7 @@ pub(super) async fn run<S: HttpService>(core: Rc<Shared<S>>, handle: Rc<HandleOf
         body: None,
         body_pace: None,
         undecoded: None,
+        order: RequestOrder::default(),
         deferral: None,
         was_deferred: false,
         continue_due: false,
@@ -92,6 +95,7 @@ struct ConnectionTask<S: HttpService> {
     body_pace: Option<(Pace, usize)>,
     /// A complete body that needs [`HttpService::decode`].
     undecoded: Option<Box<PendingBody>>,
+    order: RequestOrder,
     /// The future from [`HttpService::defer`] that must complete before the next request is dispatched.
     deferral: Option<Deferral>,
     /// The next request has already been deferred, and must not be deferred again.
@@ -120,6 +124,8 @@ enum BlockedOn {
     Input,
     /// Backpressure: responses must be written first.
     Output,
+    /// The next request is held behind the pending ones.
+    Order,
 }
 
 /// Whether an attempt to dispatch the next request advanced, or has to wait.
@@ -174,22 +180,21 @@ impl<S: HttpService> ConnectionTask<S> {
                 Box::pin(self.admit_body(bytes)).await?;
                 continue;
             }
-            let (accepts_requests, has_pending) = {
+            let (accepts_requests, has_pending, is_aborted) = {
                 let outbox = self.handle.outbox.borrow();
                 if outbox.is_finished() {
                     return Ok(());
                 }
-                if outbox.is_aborted() {
-                    return Err(Disconnected);
-                }
-                (outbox.accepts_requests(), outbox.has_pending())
+                (outbox.accepts_requests(), outbox.has_pending(), outbox.is_aborted())
             };
             if blocked_on == BlockedOn::Output && accepts_requests && self.may_start_request() {
                 continue;
             }
-            if has_pending {
+            if is_aborted {
+                self.abandon_responses()?;
+            } else if has_pending {
                 self.wait_for_response(blocked_on).await?;
-            } else {
+            } else if blocked_on != BlockedOn::Order {
                 self.wait_for_request().await?;
             }
         }
@@ -208,12 +213,18 @@ impl<S: HttpService> ConnectionTask<S> {
         output
     }
 
-    /// Dispatches buffered requests until input runs out or a pipeline limit is reached.
+    /// Dispatches buffered requests until input runs out, one is held or a pipeline limit is reached.
     fn dispatch_requests(&mut self) -> BlockedOn {
         let core = Rc::clone(&self.core);
         let mut slots = core.slots.borrow_mut();
         let blocked_on = loop {
             let outbox = self.handle.outbox.borrow();
+            if self.order.is_held() {
+                if outbox.has_pending() {
+                    break BlockedOn::Order;
+                }
+                self.order.release();
+            }
             if outbox.is_sealed() {
                 self.discarded_bytes += self.input.unread().len();
                 self.input.discard();
@@ -305,6 +316,9 @@ impl<S: HttpService> ConnectionTask<S> {
         if let Some(body) = unread.get(length..total)
             && !self.core.service().is_expensive(&head, body)
         {
+            if self.order.hold(self.core.service(), &self.handle, &head) {
+                return Dispatch::Progress;
+            }
             self.call(&head, Body::Borrowed(body), None, total == unread.len());
             self.request_len = 0;
             self.continue_due = false;
@@ -342,7 +356,12 @@ impl<S: HttpService> ConnectionTask<S> {
         };
         let request_id = self.handle.request_id(buffer.request);
         let request = Request { head, body, style, decoded: decoded.into() };
-        let outcome = self.core.service().call(&request, request_id, &mut buffer.bytes);
+        let outcome = if self.order.skips(head) {
+            self.core.service().write_error(&order::SKIPPED, style, &mut buffer.bytes);
+            Disposition::Responded(None)
+        } else {
+            self.core.service().call(&request, request_id, &mut buffer.bytes)
+        };
         self.handle.outbox.borrow_mut().end_call(buffer, outcome);
     }
 
@@ -401,7 +420,9 @@ impl<S: HttpService> ConnectionTask<S> {
         loop {
             let bytes = self.handle.outbox.borrow_mut().take_output();
             if let Some(bytes) = bytes {
-                self.write(bytes).await?;
+                if !self.order.is_muted() {
+                    self.write(bytes).await?;
+                }
                 continue;
             }
             let chunk = self.handle.outbox.borrow_mut().begin_chunk();
@@ -546,7 +567,8 @@ impl<S: HttpService> ConnectionTask<S> {
     /// half-close, and the pending requests still receive their responses.
     async fn wait_for_response(&mut self, blocked_on: BlockedOn) -> Result<(), Disconnected> {
         self.handle.wake_flush_waiters();
-        if blocked_on == BlockedOn::Output && !self.half_closed && self.check_hangup()? {
+        let may_read = self.may_read(blocked_on);
+        if !may_read && !self.half_closed && self.check_hangup()? {
             return Ok(());
         }
         if blocked_on == BlockedOn::Output || !self.should_keep_buffers() {
@@ -556,12 +578,12 @@ impl<S: HttpService> ConnectionTask<S> {
         self.handle.charge.set(self.excess_bytes(self.input.capacity()));
         self.handle.waiting.set(WaitReason::Response);
         self.handle.deadline.clear();
-        if self.handle.partial.get() && blocked_on == BlockedOn::Input {
+        // `100 Continue` follows the pending responses, so its client is not the one that is late.
+        if self.handle.partial.get() && blocked_on == BlockedOn::Input && !self.continue_due {
             let (kind, at) = self.read_deadline();
             self.core.set_deadline(&self.handle, kind, at);
         }
-        // After EOF the socket stays readable, so polling it would spin.
-        let readable = if blocked_on == BlockedOn::Input && !self.half_closed {
+        let readable = if may_read {
             let readable = pin!(self.handle.stream.readable());
             self.handle
                 .wake
@@ -580,8 +602,7 @@ impl<S: HttpService> ConnectionTask<S> {
                 let has_parked = self.handle.outbox.borrow().has_parked();
                 // A second read, for the rest of a TLS record, could delay the response.
                 match self.receive_once().await {
-                    Ok(0) if has_parked => return Err(Disconnected),
-                    Ok(0) => self.handle_half_close(),
+                    Ok(0) => self.handle_eof(has_parked)?,
                     Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                         return Err(Disconnected);
                     }
@@ -593,15 +614,6 @@ impl<S: HttpService> ConnectionTask<S> {
         }
         self.handle.waiting.set(WaitReason::Reading);
         Ok(())
-    }
-
-    /// Stops accepting requests and asks the service to finish the pending ones without
-    /// long-polling.
-    fn handle_half_close(&mut self) {
-        self.half_closed = true;
-        self.reject_if_malformed();
-        self.handle.outbox.borrow_mut().seal();
-        self.end_long_polls();
     }
 
     /// Handles the timeout of a partial request pipelined after a pending one.
@@ -708,12 +720,6 @@ impl<S: HttpService> Drop for ConnectionTask<S> {
         self.handle.wake_flush_waiters();
         self.input.discard();
         self.input.release(&self.core.pool);
-        let unfinished = self.handle.outbox.borrow_mut().tear_down();
-        for delivery in unfinished.deliveries {
-            self.core.service().requeue(delivery);
-        }
-        for request in unfinished.pending {
-            self.core.cancel(self.handle.request_id(request));
-        }
+        self.cancel_unfinished();
     }
 }

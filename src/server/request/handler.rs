@@ -329,6 +329,10 @@ impl HttpService for RequestHandler {
         self.router.admission_policy(head)
     }
 
+    fn may_overlap(&self, pending: RequestTag, head: &Head<'_>) -> bool {
+        router::may_overlap(pending, head)
+    }
+
     #[inline]
     fn is_expensive(&self, head: &Head<'_>, body: &[u8]) -> bool {
         offload::is_expensive(head.path, body)

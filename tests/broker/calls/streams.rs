@@ -241,11 +241,12 @@ fn pipelined_event_streams_keep_their_order() {
         let mut client = request_events(&service);
         let first = worker.next_call();
         client.send_raw(&event_request(&service));
-        let second = worker.next_call();
         client.send("GET", "/livez", None);
-        worker.send_data([part(&second, 2), part(&first, 1), second.answer(END)]);
+        worker.send_data([part(&first, 1)]);
         wait_for_text(&client, "payload");
         worker.send_data([first.answer(END)]);
+        let second = worker.next_call();
+        worker.send_data([part(&second, 2), second.answer(END)]);
         for number in [1, 2] {
             let expected = format!("data: {{\"payload\":{number}}}\n\nevent: end\ndata: {{}}\n\n");
             assert_eq!(client.read().text(), expected);
@@ -343,8 +344,9 @@ fn long_event_stream_still_notices_requests_and_disconnects() {
         }
         let (mut client, first) = start_long_stream(&service, &mut worker);
         client.write_all(&event_request(&service)).unwrap();
+        worker.send_data([first.answer(END)]);
         let second = worker.next_call();
-        worker.send_data([second.reply("pipelined"), first.answer(END)]);
+        worker.send_data([second.reply("pipelined")]);
         read_until(&mut client, "pipelined");
     });
 }

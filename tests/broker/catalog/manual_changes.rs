@@ -117,14 +117,16 @@ fn failing_declaration_does_not_fail_its_batch() {
          WHEN (NEW.queue LIKE 'poison%') EXECUTE FUNCTION refuse()",
     );
     let target = "/api/v1/ephemeral/configure";
-    let mut client = broker.plain_client();
-    // Pipeline the requests so that they share a batch.
     let names = ["a", "b", "poison", "c", "poison-too", "d"];
-    for name in names {
-        let body = json!({"queue": name, "options": {}}).to_string();
-        client.send("POST", target, Some(body.as_bytes()));
-    }
-    for name in names {
+    let mut clients = names.map(|name| (name, broker.plain_client()));
+    // The broker finds the requests together, so they share a batch.
+    broker.while_stopped(|| {
+        for (name, client) in &mut clients {
+            let body = json!({"queue": name, "options": {}}).to_string();
+            client.send("POST", target, Some(body.as_bytes()));
+        }
+    });
+    for (name, mut client) in clients {
         let response = client.read();
         if name.starts_with("poison") {
             response.assert_error(500, "ephemeral_configure_failed");

@@ -11,27 +11,19 @@ use crate::support::{Broker, Client, Database, Server, eventually_within};
 
 const CONFIGURE: &str = "/api/v1/ephemeral/configure";
 
-/// Enough full pipelines to overflow the catalog inbox.
-const CONNECTIONS: usize = 48;
-const REQUESTS: usize = 60;
+/// Enough to overflow the catalog inbox.
+const REQUESTS: usize = 2_880;
 
-/// Encodes pipelined `configure` requests for queues prefixed with `name`.
-fn requests(client: &Client, name: &str) -> Vec<u8> {
-    let request = |number: usize| {
-        let body = json!({"queue": format!("{name}.{number}"), "options": {"maxLength": 7}});
-        client.request_bytes("POST", CONFIGURE, Some(body.to_string().as_bytes()))
-    };
-    (0..REQUESTS).flat_map(request).collect()
-}
-
+/// Sends a `configure` request on each of many connections, for queues prefixed with `name`.
 fn flood(broker: &Broker, name: &str) -> Vec<Client> {
-    let open = |number: usize| {
-        let mut client = broker.plain_client();
-        let bytes = requests(&client, &format!("{name}.{number}"));
-        client.send_raw(&bytes);
-        client
-    };
-    (0..CONNECTIONS).map(open).collect()
+    let mut clients = Vec::from_iter((0..REQUESTS).map(|_| broker.plain_client()));
+    broker.while_stopped(|| {
+        for (number, client) in clients.iter_mut().enumerate() {
+            let body = json!({"queue": format!("{name}.{number}"), "options": {"maxLength": 7}});
+            client.send("POST", CONFIGURE, Some(body.to_string().as_bytes()));
+        }
+    });
+    clients
 }
 
 #[test]
@@ -44,24 +36,22 @@ fn burst_is_rejected_promptly_when_database_hangs() {
     let mut clients = flood(&broker, &unique("flood"));
     assert_serves(&queue);
     let (mut unavailable, mut overloaded) = (0, 0);
-    let read_all = |client: &mut Client| {
-        for _ in 0..REQUESTS {
-            let response = client.read();
-            match response.status {
-                503 => {
-                    response.assert_error(503, "ephemeral_unavailable");
-                    unavailable += 1;
-                }
-                _ => {
-                    response.assert_error(429, "overloaded");
-                    assert_eq!(response.header("retry-after"), Some("1"));
-                    overloaded += 1;
-                }
+    let read = |client: &mut Client| {
+        let response = client.read();
+        match response.status {
+            503 => {
+                response.assert_error(503, "ephemeral_unavailable");
+                unavailable += 1;
+            }
+            _ => {
+                response.assert_error(429, "overloaded");
+                assert_eq!(response.header("retry-after"), Some("1"));
+                overloaded += 1;
             }
         }
     };
-    within_timeout("the burst", || clients.iter_mut().for_each(read_all));
-    assert_eq!(unavailable + overloaded, CONNECTIONS * REQUESTS);
+    within_timeout("the burst", || clients.iter_mut().for_each(read));
+    assert_eq!(unavailable + overloaded, REQUESTS);
     assert!(unavailable > 0);
     database.server().resume();
     wait_until_connected(&broker);
@@ -77,13 +67,11 @@ fn burst_is_group_committed() {
     let mut clients = flood(&broker, &name);
     let mut stored = 0;
     for client in &mut clients {
-        for _ in 0..REQUESTS {
-            let response = client.read();
-            if response.status == 201 {
-                stored += 1;
-            } else {
-                response.assert_error(429, "overloaded");
-            }
+        let response = client.read();
+        if response.status == 201 {
+            stored += 1;
+        } else {
+            response.assert_error(429, "overloaded");
         }
     }
     let transactions = broker.sample("queen_catalog_transactions_total") - started_at;

@@ -10,6 +10,7 @@ mod exclusion;
 mod forwarding;
 mod log_groups;
 mod peers;
+mod pipelining;
 mod slow_database;
 mod slow_links;
 mod slow_names;

@@ -69,20 +69,20 @@ fn every_kind_of_request_waits_for_a_full_channel() {
     let queue = broker.queue_named(&queue_on(1));
     queue.push(&[json!(0)]);
     let ack = json!({"queue": queue.name, "acks": [{"id": queue.pop_one("").id}]});
-    let mut clients = clients_of_shard_0(&broker, 2);
+    let mut clients = clients_of_shard_0(&broker, 4);
     let mut session = Session::connect(clients.pop().unwrap(), json!({}));
     session.serve(&queue.name, json!({}));
-    let (client, mut ids) = (&mut clients[0], Vec::new());
+    let mut ids = Vec::new();
     with_full_channel(&broker, |observer| {
         let before = hops(observer);
-        client.send("POST", PUSH, Some(push_to(1).to_string().as_bytes()));
-        client.send("GET", &queue.pop_target(""), None);
-        client.send("POST", "/api/v1/ephemeral/ack", Some(ack.to_string().as_bytes()));
+        clients[0].send("POST", PUSH, Some(push_to(1).to_string().as_bytes()));
+        clients[1].send("GET", &queue.pop_target(""), None);
+        clients[2].send("POST", "/api/v1/ephemeral/ack", Some(ack.to_string().as_bytes()));
         ids.push(session.call(Frame::call(&queue.name, 7)));
         ids.push(session.call(Frame::publish(&queue.name, 8)));
         eventually("all of them wait", || hops(observer) >= before + 5);
     });
-    assert_eq!([(); 3].map(|()| client.read().status), [201, 200, 200]);
+    assert_eq!([0, 1, 2].map(|index| clients[index].read().status), [201, 200, 200]);
     session.echo();
     assert_eq!(session.reply(ids[0]), 7);
     session.expect_published([ids[1]]);

@@ -157,36 +157,21 @@ fn parked_pop_survives_reset() {
 }
 
 #[test]
-fn parked_pop_delays_only_pipelined_responses() {
+fn push_behind_a_long_poll_waits_for_it() {
     each_setup(|broker| {
-        let watched = broker.queue("pipelined-watched");
         let queue = broker.queue("pipelined");
         let mut parked = queue.park(broker.client(), "");
-        let body = json!({"queue": watched.name, "messages": [{"payload": "at once"}]});
+        let body = json!({"queue": queue.name, "messages": [{"payload": "behind"}]});
         let client = parked.client();
         client.send("POST", "/api/v1/ephemeral/push", Some(body.to_string().as_bytes()));
         client.send("GET", "/health", None);
-        let received = watched.pop(UNTIL_WOKEN);
-        assert_eq!(payloads(&received), [json!("at once")]);
         parked.assert_waiting();
         queue.push(&[json!("later")]);
         assert_eq!(parked.message().payload, "later");
         let client = parked.client();
         assert_eq!(client.read().expect(201)["pushed"], 1);
         assert_eq!(client.read().expect(200)["status"], "healthy");
-    });
-}
-
-#[test]
-fn pipelined_push_wakes_own_pop() {
-    each_setup(|broker| {
-        let queue = broker.queue("self-wake");
-        let mut parked = queue.park(broker.client(), "");
-        let body = json!({"queue": queue.name, "messages": [{"payload": "mine"}]});
-        let client = parked.client();
-        client.send("POST", "/api/v1/ephemeral/push", Some(body.to_string().as_bytes()));
-        assert_eq!(parked.message().payload, "mine");
-        assert_eq!(parked.client().read().expect(201)["pushed"], 1);
+        assert_eq!(queue.pop_payloads(""), ["behind"]);
     });
 }
 

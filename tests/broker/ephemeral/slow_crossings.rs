@@ -28,9 +28,6 @@ const OWN: u16 = 0;
 const FREE: u16 = 1;
 const HELD: u16 = 2;
 
-/// A blocked push is rejected after a little more than this.
-const BLOCKED_TIME: Duration = Duration::from_millis(1_200);
-
 /// The reason that a push takes long.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Delay {
@@ -178,7 +175,8 @@ fn each_request_is_answered_once_and_in_order() {
         let mut client = rig.client();
 
         let (hold, slow_push) = rig.hold();
-        rig.send_across(&mut client, &[slow_push, rig.pop(&searched, ""), rig.ack(&acked, &ids)]);
+        rig.send_across(&mut client, &[slow_push]);
+        client.send_raw(&[rig.pop(&searched, ""), rig.ack(&acked, &ids)].concat());
         client.send_raw(&rig.push(&local, json!("later")));
         client.send_raw(&rig.pop(&local, "batch=10"));
         drop(hold);
@@ -201,11 +199,12 @@ fn requests_before_a_half_close_are_answered() {
         let remote = rig.queue_on(FREE);
         let mut client = rig.client();
         let (hold, slow_push) = rig.hold();
-        rig.send_across(&mut client, &[slow_push]);
-        client.send_raw(&[rig.push(&remote, json!(1)), rig.pop(&remote, "autoAck=true")].concat());
+        rig.send_across(&mut client, &[slow_push, rig.push(&remote, json!(1))]);
+        client.send_raw(&rig.pop(&remote, "autoAck=true"));
         client.shutdown_write();
         let popped = r#"queen_ephemeral_messages_total{verb="popped"}"#;
-        eventually("the pop has run", || rig.sample(popped) == 1);
+        // A blocked push ends by itself, at its timeout.
+        assert!(rig.sample(popped) == 0 || rig.delay == Delay::BlockedPush, "the pop ran early");
         drop(hold);
         rig.expect_slow_push(&mut client);
         client.read().expect(201);
@@ -240,28 +239,23 @@ impl Exit {
     }
 }
 
-/// Sends a pop, then a long poll and `further_input` during the wait, and leaves. Returns `false` if
-/// a blocked push may have timed out before that, so that the responses were rightly sent.
+/// Sends a pop, then a long poll and `further_input` during the wait, and leaves.
 fn check_pops_of_leaving_client(
     rig: &mut Rig,
     exit: Exit,
     [first, second]: [&str; 2],
     further_input: &[u8],
-) -> bool {
-    let popped = rig.queue_on(if rig.delay == Delay::HeldOwner { HELD } else { FREE });
+) {
+    let popped = rig.queue_on(HELD);
     let polled = rig.queue_on(OWN);
     popped.push(&[json!("first")]);
     let mut client = rig.client();
-    let (hold, slow_push) = rig.hold();
-    let started = Instant::now();
-    rig.send_across(&mut client, &[slow_push, rig.pop(&popped, &format!("group=g&{first}"))]);
+    let hold = rig.broker.hold_shard(HELD);
+    rig.send_across(&mut client, &[rig.pop(&popped, &format!("group=g&{first}"))]);
     client.send_raw(&rig.pop(&polled, &format!("group=g&{UNTIL_WOKEN}&{second}")));
     client.send_raw(further_input);
     let _socket = exit.perform(client);
     rig.wait_until_poll_has_ended(&polled);
-    if rig.delay == Delay::BlockedPush && started.elapsed() > BLOCKED_TIME {
-        return false;
-    }
     let push = rig.push(&polled, json!("second"));
     rig.observer.send_raw(&push);
     rig.observer.read().expect(201);
@@ -272,18 +266,15 @@ fn check_pops_of_leaving_client(
         let [message] = &Message::all(&message)[..] else { panic!("{exit:?}: {payload} is lost") };
         assert_eq!((&message.payload, message.attempts), (&json!(payload), 1), "{exit:?}");
     }
-    true
 }
 
 #[test]
 fn long_poll_and_close_during_the_wait_lose_nothing() {
-    each_rig(&DELAYS, &[], |rig| {
+    each_rig(&[Delay::HeldOwner], &[], |rig| {
         let exits = [Exit::Close, Exit::Reset].into_iter();
         for exit in exits.chain(rig.has_tls.then_some(Exit::CloseNotify)) {
             for modes in [["autoAck=true", "autoAck=false"], ["autoAck=false", "autoAck=true"]] {
-                let is_conclusive =
-                    (0..5).any(|_| check_pops_of_leaving_client(rig, exit, modes, b""));
-                assert!(is_conclusive, "{exit:?} is noticed only after the responses");
+                check_pops_of_leaving_client(rig, exit, modes, b"");
             }
         }
     });
@@ -300,11 +291,11 @@ fn close_behind_a_large_request_loses_nothing() {
 
 #[test]
 fn close_during_the_wait_ends_a_long_poll_on_another_shard() {
-    each_rig(&DELAYS, &[], |rig| {
-        let polled = rig.queue_on(FREE);
+    each_rig(&[Delay::HeldOwner], &[], |rig| {
+        let (slow, polled) = (rig.queue_on(HELD), rig.queue_on(FREE));
         let mut client = rig.client();
-        let (hold, slow_push) = rig.hold();
-        rig.send_across(&mut client, &[slow_push]);
+        let hold = rig.broker.hold_shard(HELD);
+        rig.send_across(&mut client, &[rig.pop(&slow, "")]);
         client.send_raw(&rig.pop(&polled, &format!("group=g&autoAck=true&{UNTIL_WOKEN}")));
         let _socket = Exit::Close.perform(client);
         rig.wait_until_poll_has_ended(&polled);
@@ -416,7 +407,7 @@ fn requests_for_a_stalled_shard_are_rejected() {
         }
         let requests =
             [push, rig.pop(&queue, ""), rig.ack(&queue, &ids[..1]), rig.ack(&queue, &ids)];
-        // The first ones wait for the full channel, and the second ones are rejected at once.
+        // The first request waits for the full channel, and the later ones are rejected at once.
         for _ in 0..2 {
             client.send_raw(&requests.concat());
             requests.iter().for_each(|_| client.read().assert_error(429, "overloaded"));
@@ -433,14 +424,16 @@ fn pause_rejects_requests_on_their_way() {
     each_rig(&[Delay::HeldOwner], &[], |rig| {
         let queue = rig.queue_on(HELD);
         let ids = lease_on(&queue, &[HELD, FREE]);
-        let mut client = rig.client();
+        let mut clients = [(); 4].map(|()| rig.client());
         let (hold, push) = rig.hold();
         let requests =
             [push, rig.pop(&queue, ""), rig.ack(&queue, &ids[..1]), rig.ack(&queue, &ids)];
-        rig.send_across(&mut client, &requests);
+        for (client, request) in clients.iter_mut().zip(requests) {
+            rig.send_across(client, &[request]);
+        }
         rig.observer.post("/api/v1/system/ephemeral", &json!({"enabled": false})).expect(200);
         drop(hold);
-        requests.iter().for_each(|_| client.read().assert_error(503, "ephemeral_disabled"));
+        clients.iter_mut().for_each(|client| client.read().assert_error(503, "ephemeral_disabled"));
     });
 }
 

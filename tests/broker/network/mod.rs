@@ -5,6 +5,7 @@ mod client;
 mod disconnects;
 mod forwarding;
 mod framing;
+mod holding;
 mod limits;
 mod listening;
 mod order;

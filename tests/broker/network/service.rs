@@ -9,6 +9,8 @@
 //! | `/drop?NAME` | drops a forwarded request |
 //! | `/park_briefly`, `/forward_ms?MS` | completed by a timer |
 //!
+//! A request overlaps the earlier ones, unless it has the header `ordered`.
+//!
 //! On half-close, `/forward?respond_all` completes all forwarded requests, and `/forward?drop_self`
 //! is dropped.
 
@@ -20,7 +22,7 @@ use bytes::{BufMut, BytesMut};
 use queen_http::{self as http, ParseError, ResponseHead, ResponseStyle};
 use queen_net::{Body, Connections, Disposition, HttpService, Request};
 use queen_runtime as runtime;
-use queen_types::RequestId;
+use queen_types::{RequestId, RequestTag};
 
 /// Service events, shared with the test thread.
 #[derive(Clone, Default)]
@@ -186,6 +188,10 @@ fn head(status: u16, style: ResponseStyle) -> ResponseHead {
 impl HttpService for TestService {
     type Delivery = BodyLength;
     type StreamState = StreamState;
+
+    fn may_overlap(&self, _pending: RequestTag, head: &http::Head<'_>) -> bool {
+        head.field("ordered").is_none()
+    }
 
     fn call(
         &self,

@@ -29,14 +29,10 @@ use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{Command, Pop, Popped};
 use queen_http::EncodedResponse;
 use queen_runtime as runtime;
-use queen_types::limits::INLINE_BODY_BYTES_MAX;
+use queen_types::limits::{HALF_CLOSE_WINDOW_MS, INLINE_BODY_BYTES_MAX};
 use queen_types::{
     BrokerNumber, MonoTime, Origin, Placement, PlacementKey, RequestError, RequestId, TenantId,
 };
-
-/// A FIN that arrives more than this long after the start of a long poll counts as a disconnect. It
-/// looks the same as a half-close, but messages written to a client that has left would be lost.
-const HALF_CLOSE_WINDOW_MS: u64 = 500;
 
 /// A broker that takes longer to report its activity is listed as unreachable.
 const ACTIVITY_TIMEOUT_MS: u64 = 2_500;

@@ -35,6 +35,7 @@ use super::outbound::{ForwardOutcome, Outbound};
 use super::view::State;
 use super::{Cluster, Decoded, Host, LeaderError, NO_LEADER, PeerRequest, SpoolState};
 use queen_runtime::{self as runtime, Notify};
+use queen_types::limits::HALF_CLOSE_WINDOW_MS;
 use queen_types::{LogGroup, MonoTime, RequestId, Role, TenantId, TenantLedger};
 
 /// How long a request waits for a usable leader. Covers the election after a shutdown or a crash.
@@ -415,7 +416,14 @@ impl LeaderClient {
         if self.is_stopped.get() && pending.kind.may_wait() {
             return Action::Abort;
         }
-        if pending.overtaken && pending.kind != RequestKind::LongPoll {
+        let must_fail = match pending.kind {
+            // A leader would take it for a new pop, and give messages to a client that has left.
+            RequestKind::LongPoll => {
+                pending.is_half_closed && pending.received_at.after_ms(HALF_CLOSE_WINDOW_MS) < now
+            }
+            _ => pending.overtaken,
+        };
+        if must_fail {
             return Action::Fail;
         }
         if state.role(self.log_group) == Role::Leader {
@@ -584,6 +592,23 @@ mod tests {
             let expected = if kind == RequestKind::Other { long_ago } else { now };
             assert_eq!(requests.pending[&request_id].first_rejected_at, Some(expected));
         }
+    }
+
+    #[test]
+    fn half_closed_long_poll_is_not_sent_late() {
+        let cluster = Arc::new(Cluster::new(String::new(), LogGroups(1)));
+        let leader_client = LeaderClient::new(cluster, 0, Rc::new(CancellingHost(Weak::new())));
+        let request_id = RequestId::part(0, 0);
+        leader_client.submit(request_id, RequestKind::LongPoll, Bytes::new(), None);
+        let fails_after = |waited_ms| {
+            let pending = &leader_client.requests.borrow().pending[&request_id];
+            let now = pending.received_at.after_ms(waited_ms);
+            matches!(leader_client.choose_action(pending, &State::default(), now), Action::Fail)
+        };
+        assert!(!fails_after(HALF_CLOSE_WINDOW_MS + 1));
+        leader_client.half_close(request_id);
+        assert!(!fails_after(HALF_CLOSE_WINDOW_MS));
+        assert!(fails_after(HALF_CLOSE_WINDOW_MS + 1));
     }
 
     #[test]

@@ -32,7 +32,9 @@ use crate::retention::schedule::Changes;
 use crate::storage::{QueueName, Timer};
 use crate::types::{Command, DueKind, PopTarget, Reply};
 use queen_postgres::DbError;
-use queen_types::limits::{DURABLE_LONG_POLLS_MAX, DURABLE_WAIT_MS_MAX, REQUEST_GROUPS_MAX};
+use queen_types::limits::{
+    DURABLE_LONG_POLLS_MAX, DURABLE_WAIT_MS_MAX, HALF_CLOSE_WINDOW_MS, REQUEST_GROUPS_MAX,
+};
 use queen_types::{RequestError, RequestId, TenantId};
 
 /// With more requests than this in progress, excluding long polls, one that blocks is rejected.
@@ -213,6 +215,7 @@ impl Scheduler {
 
     pub(super) fn submit(&mut self, request: EngineRequest, now_us: i64) {
         self.cache.activity.set_time(now_us);
+        let sent_us = now_us - request.sent_at.elapsed().as_millis() as i64 * 1_000;
         let wait_ms = match &*request.command {
             Command::Cancel { request_id } => {
                 if let Some(&ticket) = self.long_polls.get(request_id) {
@@ -223,6 +226,13 @@ impl Scheduler {
             Command::EndWait { request_id } => {
                 if let Some(&ticket) = self.long_polls.get(request_id) {
                     let entry = self.entries.get_mut(&ticket).expect("long polls are entries");
+                    // A slow commit delays both commands, so their arrival times would mislead.
+                    if sent_us - entry.sent_us > HALF_CLOSE_WINDOW_MS as i64 * 1_000
+                        && let Command::Pop(pop) = &*entry.request.command
+                    {
+                        let reply = Reply::empty_pop(&pop.group);
+                        return self.complete(ticket, RequestOutcome::Done(Some(Ok(reply))));
+                    }
                     entry.wait_us.end = entry.wait_us.end.min(now_us);
                     self.wake([ticket]);
                 }
@@ -240,7 +250,7 @@ impl Scheduler {
         self.last_ticket += 1;
         self.insert(Box::new(Entry {
             ticket: self.last_ticket,
-            sent_us: now_us - request.sent_at.elapsed().as_millis() as i64 * 1_000,
+            sent_us,
             request,
             wait_us: now_us..now_us + wait_ms as i64 * 1_000,
             scratch: Scratch::default(),

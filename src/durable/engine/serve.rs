@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::scheduler::RequestOutcome;
 use super::{Engine, EngineRequest};
-use crate::types::{Command, Popped, Reply, SpoolReplayResult};
+use crate::types::{Command, Reply, SpoolReplayResult};
 use queen_postgres::DbError;
 use queen_types::limits::SHUTDOWN_MS_MAX;
 use queen_types::{RequestError, RequestId};
@@ -238,16 +238,7 @@ impl Engine {
 /// A local long poll ends empty. A forwarded one can continue at the next leader.
 fn reply_at_shutdown(request: &EngineRequest) -> Result<Reply, RequestError> {
     match &*request.command {
-        Command::Pop(pop) if !request.request_id.is_forwarded() => {
-            Ok(Reply::Popped(Box::new(Popped {
-                charge: Default::default(),
-                queue: None,
-                group: (*pop.group).into(),
-                lease_id: None,
-                claims: Vec::new(),
-                conflation: None,
-            })))
-        }
+        Command::Pop(pop) if !request.request_id.is_forwarded() => Ok(Reply::empty_pop(&pop.group)),
         _ => Err(RequestError::NotLeader),
     }
 }

@@ -50,7 +50,8 @@ pub enum Command {
     Cancel {
         request_id: RequestId,
     },
-    /// Makes a long poll time out now. Only the pop gets a reply.
+    /// Makes a long poll time out now. If it was sent more than `HALF_CLOSE_WINDOW_MS` earlier, it
+    /// takes no messages. Only the pop gets a reply.
     EndWait {
         request_id: RequestId,
     },

@@ -76,6 +76,20 @@ pub(crate) enum PushStatus {
     Buffered,
 }
 
+impl Reply {
+    /// The reply to a long poll that ends without examining its queues.
+    pub(crate) fn empty_pop(group: &str) -> Reply {
+        Reply::Popped(Box::new(Popped {
+            queue: None,
+            group: group.into(),
+            lease_id: None,
+            claims: Vec::new(),
+            conflation: None,
+            charge: BufferCharge::NONE,
+        }))
+    }
+}
+
 /// The messages delivered by one pop.
 #[derive(Debug)]
 pub struct Popped {

@@ -90,7 +90,8 @@ impl ShardCore {
         self.durable_pushes[pending.log_group] += usize::from(pending.is_push);
         let before = self.in_flight.insert(request_id, PendingRequest::Durable(pending));
         assert!(before.is_none(), "duplicate request id");
-        if is_long_poll { Submission::Parked } else { Submission::Pending }
+        // Not `Parked`: a half-close would then cancel a pop whose messages are being committed.
+        Submission::Pending
     }
 
     /// Records the JSON format for a query's errors, and the means to cancel it.
@@ -306,7 +307,7 @@ mod tests {
         assert!(matches!(fixture.submit(1, pop(None)), Submission::Pending));
         assert!(matches!(fixture.sent(), (to, Command::Pop(_)) if to == request_id(1)));
         assert!(matches!(fixture.submit(2, pop(None)), Submission::Pending));
-        assert!(matches!(fixture.submit(3, pop(Some(5))), Submission::Parked));
+        assert!(matches!(fixture.submit(3, pop(Some(5))), Submission::Pending));
         assert_eq!(fixture.core.in_flight_count(), 3);
         let completion = fixture.reply(1, DurableReply::Acked(Vec::new())).unwrap();
         assert_eq!(

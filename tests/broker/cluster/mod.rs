@@ -9,6 +9,7 @@ mod ephemeral;
 mod exclusion;
 mod forwarding;
 mod log_groups;
+mod long_polls;
 mod peers;
 mod pipelining;
 mod slow_database;

@@ -80,6 +80,35 @@ fn ended_long_poll_times_out_alone() {
 }
 
 #[test]
+fn long_poll_that_is_ended_late_takes_no_messages() {
+    warm_and_cold(|engine| {
+        engine.configure(|options| options.min_pop_wait_ms = Set(10_000));
+        engine.push("1");
+        for (waited_ms, count) in [(501, 0), (500, 1)] {
+            let filling = engine.park(Pop { batch: 2, auto_ack: true, ..pop("q") });
+            engine.advance(waited_ms);
+            engine.start(Command::EndWait { request_id: request_id(filling) });
+            assert_eq!(engine.received(filling).len(), count);
+        }
+    });
+}
+
+#[test]
+fn long_poll_is_ended_late_even_if_both_commands_arrive_together() {
+    warm_and_cold(|engine| {
+        engine.push("1");
+        engine.requests += 1;
+        let delayed = engine.requests;
+        let command = Command::Pop(Pop { wait_ms: Some(60_000), auto_ack: true, ..pop("q") });
+        let mut request = EngineRequest::new(request_id(delayed), engine.tenant, command);
+        request.sent_at -= Duration::from_secs(1);
+        engine.scheduler.submit(request, engine.now_us);
+        engine.start(Command::EndWait { request_id: request_id(delayed) });
+        assert_eq!(engine.received(delayed), NOTHING);
+    });
+}
+
+#[test]
 fn long_polls_are_served_oldest_first() {
     for target in ["ns.q", "ns.q/p", "ns.*"] {
         warm_and_cold(|engine| {

@@ -58,6 +58,19 @@ impl<S: HttpService> ConnectionTask<S> {
         Ok(())
     }
 
+    /// Ends the connection, unless the client has closed it behind held requests. Its writes then
+    /// still run, as they would have without the wait.
+    pub(super) fn handle_socket_error(&mut self, error: &io::Error) -> Result<(), Disconnected> {
+        let has_closed =
+            matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset);
+        if !has_closed || !self.order.is_held() || self.handle.expired.get().is_some() {
+            return Err(Disconnected);
+        }
+        self.handle.hangup.set(Hangup::Received);
+        self.order.mute();
+        Ok(())
+    }
+
     /// Requeues the messages of unsent responses, and cancels the pending requests.
     pub(super) fn cancel_unfinished(&self) {
         let unfinished = self.handle.outbox.borrow_mut().tear_down();

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use super::{ConnectionTask, Disconnected, Dispatch, parse_again};
+use super::{ConnectionTask, Disconnected, Dispatch, order, parse_again};
 use crate::body::PendingBody;
 use crate::{Body, Decoded, HttpService};
 use queen_http::{FieldSlots, Head, ParseError, ResponseStyle};
@@ -43,24 +43,31 @@ impl<S: HttpService> ConnectionTask<S> {
     pub(super) async fn admit_body(&mut self, bytes: usize) -> Result<(), Disconnected> {
         let core = Rc::clone(&self.core);
         let mut body = self.body.take().expect("a body is pending");
-        let (style, tenant) = {
+        let (style, tenant, must_wait) = {
             let mut slots = core.slots.borrow_mut();
             let head = parse_again(&body.head, &mut slots);
             if self.handle.outbox.borrow().is_sealed() || self.rejected_before_body(&head, true) {
                 return Ok(());
             }
-            (ResponseStyle::of(&head), core.service().tenant(&head))
+            let must_wait = order::must_wait(core.service(), &self.handle, &head);
+            (ResponseStyle::of(&head), core.service().tenant(&head), must_wait)
         };
         let requests = core.budgets.requests.for_tenant(tenant);
         let responses = core.budgets.responses.for_tenant(tenant);
         let grace_ms = core.settings.head_timeout_ms;
-        let deadline = runtime::now().after_ms(grace_ms);
+        let mut deadline = runtime::now().after_ms(grace_ms);
         let mut interval_ms = 1;
         while !self.handle.outbox.borrow().is_sealed() {
             let now = runtime::now();
+            // A body behind a long poll could keep its memory for minutes.
+            let is_behind = must_wait && self.handle.outbox.borrow().has_pending();
+            if is_behind {
+                deadline = now.after_ms(grace_ms);
+            }
+            let is_allowed = !is_behind || requests.has_spare_room_for(bytes);
             // Check the response budget too: the response to a write, such as a push, grows with
             // its body and cannot be refused once the write has been executed.
-            if !responses.is_overdrawn() && body.try_admit(bytes, &requests) {
+            if is_allowed && !responses.is_overdrawn() && body.try_admit(bytes, &requests) {
                 self.body_pace = None;
                 self.body = Some(body);
                 break;

@@ -471,7 +471,10 @@ impl<S: HttpService> ConnectionTask<S> {
                     pace.record(now, count);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(_) => return Err(Disconnected),
+                Err(error) => {
+                    self.handle_socket_error(&error)?;
+                    break;
+                }
             }
         }
         self.handle.waiting.set(WaitReason::Reading);
@@ -604,7 +607,7 @@ impl<S: HttpService> ConnectionTask<S> {
                 match self.receive_once().await {
                     Ok(0) => self.handle_eof(has_parked)?,
                     Err(error) if error.kind() != io::ErrorKind::Interrupted => {
-                        return Err(Disconnected);
+                        self.handle_socket_error(&error)?;
                     }
                     _ => {}
                 }

@@ -2,7 +2,7 @@
 //! The connection's loop asks [`RequestOrder`] before it dispatches a request.
 //!
 //! A request is *held* until the earlier ones have their responses, unless the service lets it
-//! [overlap](HttpService::may_overlap) them. It is first received in full, under the usual limits,
+//! [overlap](HttpService::may_overlap) them. It is first received in full, if the budget has room to spare,
 //! because a FIN cannot overtake unread input, and a long poll would take messages for a client that
 //! has left. No timeout runs while it is held.
 
@@ -33,8 +33,20 @@ enum ClientState {
     HalfClosed,
     /// The FIN came long after a request was held, so the client has probably given up.
     Left,
-    /// A long poll has ended without a response, so no later one can be sent.
+    /// No response can be sent, because the client has closed, or a long poll has ended without one.
     Muted,
+}
+
+/// Whether a request has to wait for the pending ones.
+#[inline]
+pub(super) fn must_wait<S: HttpService>(
+    service: &S,
+    handle: &HandleOf<S>,
+    head: &Head<'_>,
+) -> bool {
+    // The pending requests all overlap each other, so the oldest stands for them.
+    let oldest = handle.outbox.borrow().oldest_tag();
+    oldest.is_some_and(|tag| !service.may_overlap(tag, head))
 }
 
 impl RequestOrder {
@@ -46,9 +58,7 @@ impl RequestOrder {
         handle: &HandleOf<S>,
         head: &Head<'_>,
     ) -> bool {
-        // The pending requests all overlap each other, so the oldest stands for them.
-        let oldest = handle.outbox.borrow().oldest_tag();
-        let must_wait = oldest.is_some_and(|tag| !service.may_overlap(tag, head));
+        let must_wait = must_wait(service, handle, head);
         if must_wait {
             self.held_since = Some(runtime::now());
         }

@@ -169,8 +169,14 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
     /// Whether buffers that can just as well wait may be added. They leave half of the budget to the
     /// others, and a tenant's leave half of the rest to the other tenants.
     pub fn has_spare_room(&self) -> bool {
+        self.has_spare_room_for(0)
+    }
+
+    /// Whether there would still be spare room with `bytes` more.
+    pub fn has_spare_room_for(&self, bytes: usize) -> bool {
         let limit = self.pools.medium.limit + self.pools.general.limit;
-        self.trusted_bytes() <= limit / 2 && self.held_bytes() <= limit / 4
+        let held_bytes = self.tenant.map_or(0, |_| self.held_bytes() + bytes);
+        self.trusted_bytes() + bytes <= limit / 2 && held_bytes <= limit / 4
     }
 
     /// Whether one buffer of `bytes` that can just as well wait may be added. A tenant without

@@ -1,8 +1,8 @@
 //! A request takes effect after those before it on its connection, on whichever shard or broker.
 
 use super::*;
-use crate::support::Queue;
 use crate::support::queue::{name_with_owners, numbers};
+use crate::support::{Queue, eventually};
 
 const EPHEMERAL: &str = "/api/v1/ephemeral";
 
@@ -92,4 +92,27 @@ fn durable_requests_take_effect_in_order() {
         assert_eq!(consume(broker), [4]);
         broker.plain_client().delete("/api/v1/resources/queues/q").expect(200);
     }
+}
+
+#[test]
+fn writes_of_a_client_that_closes_without_reading_all_run() {
+    let broker = BrokerBuilder::any().set("QUEEN_SHARDS", 4).start();
+    let queue = broker.queue("unread");
+    let mut client = broker.plain_client();
+    let mut bytes = Vec::new();
+    for partition in 0..20 {
+        let configure = post("configure", json!({"queue": queue.name, "options": {}}));
+        for (method, target, body) in
+            [configure, push_to(&queue, &partition.to_string(), &json!(1))]
+        {
+            bytes.extend(client.request_bytes(
+                method,
+                &target,
+                Some(body.unwrap().to_string().as_bytes()),
+            ));
+        }
+    }
+    client.send_raw(&bytes);
+    drop(client);
+    eventually("all pushes are stored", || queue.row().is_some_and(|row| row["depth"] == 20));
 }

@@ -117,14 +117,17 @@ fn only_writes_run_behind_a_long_poll_that_a_fin_ends() {
     });
 }
 
-/// The earlier request may still be running, so the held one would overtake it.
 #[test]
-fn held_request_does_not_run_after_a_reset() {
+fn held_write_keeps_its_place_after_a_reset() {
     on_each_driver(SETTINGS, |server| {
-        send_and_hold(server, &[get("/forward?a"), ordered(&post("/echo", b"e"))], 1).reset();
+        let requests = [get("/forward?a"), ordered(&post("/echo", b"e")), get("/big?7")];
+        send_and_hold(server, &requests, 1).reset();
+        server.wait_until("the reset is noticed", |events| events.half_closed.len() == 1);
+        assert_eq!(server.log.get().calls, 1);
+        wake(server, "a");
         server.wait_until("the connection is closed", |events| events.open == 0);
-        let events = server.log.get();
-        assert_eq!((events.calls, events.cancelled), (1, 1));
+        // The other calls are the write and the wake-up.
+        assert_eq!(server.log.get().calls, 3);
     });
 }
 

@@ -108,6 +108,33 @@ fn large_bodies_wait_for_the_budget() {
 }
 
 #[test]
+fn bodies_behind_long_polls_leave_the_budget_to_others() {
+    each_driver(|builder| {
+        let broker = builder.start();
+        let (polled, other) = (broker.queue("polled"), broker.queue("other"));
+        let body = json!({"queue": other.name, "messages": [{"payload": "x".repeat(3 * MIB)}]});
+        let body = body.to_string();
+        let long_poll = polled.pop_target("wait=true&timeout=120000&autoAck=true");
+        let push_behind_long_poll = |mut client: Client| {
+            client.send("GET", &long_poll, None);
+            client.send("POST", PUSH, Some(body.as_bytes()));
+            assert_eq!([(); 2].map(|()| client.read().status), [200, 201]);
+        };
+        std::thread::scope(|scope| {
+            for client in [(); 4].map(|()| broker.plain_client()) {
+                scope.spawn(move || push_behind_long_poll(client));
+            }
+            eventually_within(TIMEOUT, "the pops wait", || polled.waiting() == 4);
+            // This only gives the bodies time to arrive.
+            sleep(Duration::from_millis(500));
+            let status = other.try_push(None, &[json!("x".repeat(2 * MIB))]).status;
+            polled.push(&[0, 1, 2, 3].map(Value::from));
+            assert_eq!(status, 201);
+        });
+    });
+}
+
+#[test]
 fn waiting_bodies_time_out_with_429() {
     each_driver(|builder| {
         let broker = builder

@@ -456,6 +456,18 @@ fn partition_whose_reader_has_not_started_keeps_its_messages() {
 
 /// Rule 14.
 #[test]
+fn reader_of_a_deleted_queue_does_not_count() {
+    for mut broker in brokers() {
+        broker.take(pop("q", Some("jobs"), "worker"));
+        broker.call(Command::Delete(name("q"))).unwrap();
+        broker.push("q", "jobs", small(9_000)).unwrap();
+        broker.keep_reading(2 * IDLE_MS);
+        assert_full(&mut broker, 2_000);
+    }
+}
+
+/// Rule 14.
+#[test]
 fn old_messages_stay_unless_an_implicit_queue_is_read_only_with_auto_ack() {
     let reader = pop("q", Some("b"), "reader");
     for (is_declared, before, after) in [

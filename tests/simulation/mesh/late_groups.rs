@@ -37,8 +37,10 @@ fn message_that_does_not_fit_the_queue_is_skipped() {
             broker.push("q", "a", small(7)).unwrap();
             let late = Pop { gaps: true, ..lease("q", Some("a"), "late") };
             assert!(broker.popped(Pop { batch: 0, ..late.clone() }).gap);
-            let popped = broker.popped(late);
-            assert_eq!((popped.messages.len(), popped.gap), (3 + 7, true));
+            for expected in [(3, false), (7, true)] {
+                let popped = broker.popped(late.clone());
+                assert_eq!((popped.messages.len(), popped.gap), expected);
+            }
             assert_eq!((broker.backlog("late"), broker.length("q")), (Some((0, 7)), Some(10)));
             assert_eq!(broker.take(pop("q", Some("a"), "autoAck")).len(), 17);
             broker.check();
@@ -47,10 +49,25 @@ fn message_that_does_not_fit_the_queue_is_skipped() {
 }
 
 #[test]
+fn batch_ends_where_its_acks_would_make_room() {
+    for partition in [Some("a"), None] {
+        for mut broker in brokers().map(|it| with_lingering(it, r#"{"maxLength":10}"#, 10)) {
+            broker.push("q", "a", small(10)).unwrap();
+            broker.take(pop("q", Some("a"), "first"));
+            for _ in 0..2 {
+                let popped = broker.popped(lease("q", partition, "late"));
+                assert_eq!(broker.ack("late", &popped, true), [AckOutcome::Acked; 10]);
+            }
+            assert_eq!(broker.backlog("late"), Some((0, 0)));
+        }
+    }
+}
+
+#[test]
 fn message_that_does_not_fit_the_broker_is_skipped() {
     for mut broker in brokers().take(2).map(|it| with_lingering(it, "{}", 10)) {
         broker.push("other", "a", large((8 << 20) - 4)).unwrap();
-        assert_eq!(broker.take(lease("q", None, "late")).len(), 4);
+        assert_eq!([(); 2].map(|()| broker.take(lease("q", None, "late")).len()), [4, 0]);
         assert_eq!((broker.backlog("late"), broker.length("q")), (Some((0, 6)), Some(4)));
     }
 }

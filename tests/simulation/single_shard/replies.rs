@@ -174,7 +174,13 @@ impl Model {
         ensure!(popped.incarnation.0 == self.config.incarnation, "a stale id");
         let total = popped.messages.len();
         ensure!(total <= consumer.batch, "{total} messages for {consumer:?}");
-        let short = total < consumer.batch;
+        // A batch of leases ends at a lingering message that does not fit.
+        let may_end_early = total > 0
+            && !consumer.auto_ack
+            && queue.rings.iter().flat_map(|ring| &ring.messages).any(|msg| {
+                msg.phase == Phase::Consumed && msg.states[consumer.group] == State::Unread
+            });
+        let short = total < consumer.batch && !may_end_early;
         let mut plan = Plan::default();
         let mut rest = popped.messages.as_slice();
         while let Some(first) = rest.first() {

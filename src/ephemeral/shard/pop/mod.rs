@@ -317,12 +317,23 @@ impl Shard {
     ) {
         let ring_options = self.ring_options(self.rings[ring].queue);
         let mut left = TakeLimits { steps: event.pop_steps, size: event.response_size };
-        let mut take_more = |ring: &mut Ring, changes: &mut _| {
-            ring.touched = event.now;
-            ring.take(event.now, ring_options, take, &mut left, delivered, changes)
-        };
-        while let Some(sequence) = self.with_ring(ring, &mut take_more).value {
-            self.revive_or_skip(ring, take.group, sequence);
+        loop {
+            let outcome = self.with_ring(ring, |ring, changes| {
+                ring.touched = event.now;
+                ring.take(event.now, ring_options, take, &mut left, delivered, changes)
+            });
+            let Some(lingering) = outcome.value else {
+                break;
+            };
+            if self.revive(ring, lingering) {
+                continue;
+            }
+            if !delivered.is_empty() {
+                // The acks for this batch may make room.
+                left.size.is_full = true;
+                break;
+            }
+            self.with_ring(ring, |ring, _| ring.skip_lingering(take.group, lingering));
         }
         if !delivered.is_empty() {
             let ring = &mut self.rings[ring];
@@ -335,16 +346,17 @@ impl Shard {
         self.arm_ring(event.now, ring);
     }
 
-    /// Makes a lingering message live, so that it outlasts the lease that `group` is about to take.
+    /// Makes a lingering message live, so that it outlasts a lease. Returns `false` if it does not fit.
     #[cold]
-    fn revive_or_skip(&mut self, key: RingId, group: GroupId, sequence: u64) {
+    fn revive(&mut self, key: RingId, sequence: u64) -> bool {
         let Ring { queue, ref slots, .. } = self.rings[key];
-        if self.reserve_for_revival(queue, &slots.get(sequence).expect("it lingers").payload) {
+        let fits =
+            self.reserve_for_revival(queue, &slots.get(sequence).expect("it lingers").payload);
+        if fits {
             self.with_ring(key, |ring, _| ring.revive_lingering(sequence));
             self.publish_oldest(queue);
-        } else {
-            self.with_ring(key, |ring, _| ring.skip_lingering(group, sequence));
         }
+        fits
     }
 
     /// Fills the batch from the ready rings in order. A ring with messages left moves to the back

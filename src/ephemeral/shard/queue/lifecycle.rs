@@ -261,7 +261,7 @@ impl Shard {
         let queue = &mut self.queues[ring.queue];
         queue.partitions.remove(&ring.partition);
         queue.shared.remove_partition();
-        if ring.had_reader {
+        if ring.had_reader && !queue.shared.was_deleted() {
             self.left_partitions.insert(&queue.shared, &ring.partition, ring.had_deliveries());
         }
         self.overhead.remove_ring(&queue.shared, &ring);

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
-use super::{KEPT, SharedQueue};
+use super::{DEAD, KEPT, SharedQueue};
 use queen_types::MonoTime;
 
 const ATTACHED: u8 = 1;
@@ -24,15 +24,17 @@ impl Attachment {
         Some(Attachment(Arc::clone(queue))).filter(|queue| !queue.is_dead())
     }
 
-    /// Keeps the queue from being collected as idle, unless that has already happened.
-    pub fn keep(&self) {
-        self.state.fetch_or(KEPT, Ordering::AcqRel);
+    /// Keeps the queue from being collected as idle. Returns `false` if it is already dead.
+    pub fn keep(&self) -> bool {
+        self.state.fetch_or(KEPT, Ordering::AcqRel) & DEAD == 0
     }
 
-    /// Ends [`Self::keep`], and restarts the idle time.
+    /// Ends [`Self::keep`], which restarts the idle time. Does nothing if the queue is not kept.
     pub fn release_keep(&self, now: MonoTime) {
-        self.touch(now);
-        self.state.fetch_and(!KEPT, Ordering::AcqRel);
+        if self.state.load(Ordering::Acquire) & KEPT != 0 {
+            self.touch(now);
+            self.state.fetch_and(!KEPT, Ordering::AcqRel);
+        }
     }
 
     /// Sets whether every later push, on any shard, causes a

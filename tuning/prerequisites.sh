@@ -129,10 +129,6 @@ require_postgresql() (
   trap restore_createcluster_conf EXIT
   # With a trap, the shell waits for apt-get, which needs the line until it exits.
   trap 'exit 143' TERM HUP
-  # Up to 0.7.2, an interrupted run left the line without the comment, and a copy of the original.
-  if { cat "$conf.orig" && echo 'create_main_cluster = false'; } 2>/dev/null | cmp -s - "$conf"; then
-    as_root mv "$conf.orig" "$conf" || say "remove the last line of $conf, which an interrupted run has added"
-  fi
   postgresql_bin_dir >/dev/null && return 0
   apt_install postgresql-common || return 1
   # The last line may lack its newline.

@@ -23,9 +23,7 @@ const FIRST_SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
 pub(super) enum Sort {
     Rate,
-    #[value(alias = "lag")]
     Pending,
-    #[value(alias = "depth")]
     Stored,
     Consumers,
     DeadLetters,

@@ -85,7 +85,7 @@ impl Client {
         let queue = escape(queue);
         let group = escape(group);
         let path = if self.options.ephemeral {
-            format!("ephemeral/pop?queue={queue}&group={group}")
+            format!("ephemeral/pop?queue={queue}&group={group}&transient=true")
         } else {
             format!("pop/queue/{queue}?consumerGroup={group}&subscriptionMode=all")
         };
@@ -94,13 +94,6 @@ impl Client {
             !wait.is_zero(),
             wait.as_millis().max(1)
         );
-        if self.options.ephemeral {
-            match self.get::<Popped>(&format!("{path}&transient=true")) {
-                // A broker of 0.5.0 rejects the parameter.
-                Err(CliError::Usage(_)) => {}
-                result => return Ok(result?.messages),
-            }
-        }
         Ok(self.get::<Popped>(&path)?.messages)
     }
 

@@ -527,15 +527,3 @@ fn next_run_restores_createcluster_conf_after_a_kill() {
         }
     }
 }
-
-#[test]
-fn createcluster_conf_saved_by_an_earlier_release_is_restored() {
-    for is_installed in [false, true] {
-        let host = FakeHost::new(&[
-            ("createcluster.conf", "ssl = on\ncreate_main_cluster = false"),
-            ("createcluster.conf.orig", "ssl = on"),
-        ]);
-        install_postgresql(&host, is_installed, "true");
-        assert_eq!(host.files(), [(host.0.join("createcluster.conf"), "ssl = on\n".to_owned())]);
-    }
-}

@@ -14,7 +14,7 @@ use queen_api::{Request, query_flag, query_values};
 use queen_types::limits;
 use queen_types::{GroupName, RequestError};
 
-const KEYS: [&str; 12] = [
+const KEYS: [&str; 10] = [
     "queue",
     "partition",
     "batch",
@@ -25,8 +25,6 @@ const KEYS: [&str; 12] = [
     "commitOnDelivery",
     "gaps",
     "transient",
-    "subscriber",
-    "position",
 ];
 
 /// Decodes the query string. Numbers are clamped.
@@ -46,16 +44,7 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         commit_on_delivery,
         gaps,
         transient,
-        subscriber,
-        position,
     ] = query_values(query, KEYS).map_err(RequestError::bad_request)?;
-    // Ignoring these would make a subscriber of version 0.3 take messages from the consumers.
-    if subscriber.is_some() || position.is_some() {
-        return Err(RequestError::bad_request(
-            "subscriber and position are no longer supported; give each HTTP reader a group of its \
-             own and send plain pushes, or subscribe on a session",
-        ));
-    }
     let queue = queue.ok_or_else(|| RequestError::bad_request("queue is required"))?;
     let batch = clamped_param("batch", batch.as_deref(), 1..=limits::BATCH_ITEMS_MAX as u64)?;
     let timeout = clamped_param("timeout", timeout.as_deref(), 0..=limits::POP_WAIT_MS_MAX)?;

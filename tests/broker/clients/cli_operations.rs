@@ -219,7 +219,7 @@ fn queues_are_ranked_searched_and_purged() {
     ] {
         assert_eq!(names(&shell.run(&[(line, 0, "CONSUMERS")])).join(" "), expected, "{line}");
     }
-    for line in ["top", "top --json", "status", "status --json", "queue list -e --sort lag"] {
+    for line in ["top", "top --json", "status", "status --json", "queue list -e --sort pending"] {
         let text = shell.run(&[(line, 0, "c-full")]);
         assert!(text.chars().all(|char| char == '\n' || !char.is_control()), "{text:?}");
     }

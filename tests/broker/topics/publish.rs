@@ -12,7 +12,6 @@ scenarios! {
     publish_passes_a_full_queue_and_reaches_no_group,
     invalid_publishes_are_rejected,
     subscriber_keeps_its_queue_from_expiring,
-    pop_as_a_subscriber_names_the_alternatives,
 }
 
 fn publish_creates_no_queue(broker: &Broker, queue: &Queue) {
@@ -66,14 +65,4 @@ fn invalid_publishes_are_rejected(broker: &Broker, queue: &Queue) {
     }
     session.skip_gaps();
     session.assert_idle();
-}
-
-fn pop_as_a_subscriber_names_the_alternatives(_: &Broker, queue: &Queue) {
-    queue.push(&numbers(0..1));
-    for query in ["subscriber=s", "position=0"] {
-        let response = queue.get(&queue.pop_target(query));
-        response.assert_error(400, "ephemeral_bad_request");
-        assert!(response.text().contains("a group of its own"), "{}", response.text());
-    }
-    assert_eq!(queue.pop_payloads(""), [0]);
 }

@@ -29,9 +29,7 @@ pub(super) struct Rates {
     /// Includes redeliveries.
     pub(super) popped_per_second: f64,
     /// This and the next rate count the acks of a durable queue.
-    #[serde(default)]
     completed_per_second: f64,
-    #[serde(default)]
     failed_per_second: f64,
     rejected_per_second: f64,
     dropped_per_second: f64,

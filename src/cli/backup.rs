@@ -11,8 +11,6 @@ use std::time::Duration;
 
 use indicatif::HumanBytes;
 use rustix::event::PollFlags;
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
 
 use super::backup_tools::InstalledTools;
 use super::signals::Signals;
@@ -99,8 +97,8 @@ fn remove_abandoned(partial: &Path) -> io::Result<()> {
 
 fn open_locked(path: &Path) -> io::Result<File> {
     let file = File::options().read(true).write(true).open(path)?;
-    let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
-    if locked == Err(Errno::WOULDBLOCK) {
+    let locked = file.try_lock();
+    if let Err(std::fs::TryLockError::WouldBlock) = locked {
         return Err(io::Error::other("another backup is writing it"));
     }
     locked?;

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FlockOperation, OFlags};
+use rustix::fs::OFlags;
 use uuid::Uuid;
 
 use super::file::{FileName, SpoolFile, directory_id, inspect, is_at, list};
@@ -472,7 +472,10 @@ fn create_without_following(path: &Path) -> io::Result<File> {
 fn lock_dir(dir: &Path, lock_timeout: Duration) -> io::Result<File> {
     let lock = create_without_following(&dir.join("lock"))?;
     let deadline = Instant::now() + lock_timeout;
-    while rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+    while let Err(err) = lock.try_lock() {
+        if let fs::TryLockError::Error(err) = err {
+            return Err(err);
+        }
         if deadline <= Instant::now() {
             let text = "another broker uses this directory; give each broker its own";
             return Err(io::Error::other(text));

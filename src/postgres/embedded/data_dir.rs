@@ -7,7 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FlockOperation, OFlags, flock};
+use rustix::fs::OFlags;
 
 use super::account::Account;
 use super::deadline::wait_until;
@@ -232,18 +232,18 @@ fn lock(dir: &Path) -> Result<File, EmbeddedError> {
     }
     let mut result = Ok(());
     wait_until(Instant::now() + LOCK_TIMEOUT, || {
-        result = flock(&file, FlockOperation::NonBlockingLockExclusive);
-        result != Err(rustix::io::Errno::WOULDBLOCK)
+        result = file.try_lock();
+        !matches!(result, Err(fs::TryLockError::WouldBlock))
     });
     match result {
         Ok(()) => {}
-        Err(rustix::io::Errno::WOULDBLOCK) => {
+        Err(fs::TryLockError::WouldBlock) => {
             return Err(EmbeddedError::Locked {
                 dir: dir.to_owned(),
                 holder: lock_holder(&mut file),
             });
         }
-        Err(err) => return Err(io_error(err.into())),
+        Err(fs::TryLockError::Error(err)) => return Err(io_error(err)),
     }
     let written = file.set_len(0).and_then(|()| {
         file.rewind()?;

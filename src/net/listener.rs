@@ -14,12 +14,11 @@ use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 use super::HttpService;
 use super::balancer::{Accepted, Assignment, Balancer};
 use super::limit::{ConnectionLimit, RESERVED_CONNECTIONS};
-use super::port_holder::{self, PortHolder};
 use super::registry::Connections;
 use queen_runtime::{self as runtime, Listener, Stream, WakeReceiver};
 use queen_tls::ServerTls;
 
-/// How long startup waits for a port that is in use but has no visible owner.
+/// How long startup waits for a port that is in use.
 const PORT_RELEASE_MS: u64 = 2_000;
 
 /// Interval between attempts to assign a connection while evictions are making room for it.
@@ -40,15 +39,10 @@ const USER_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
     #[error(
-        "cannot listen on {address}: it is in use{}; stop the other process or set PORT or \
-         QUEEN_BIND_ADDR",
-        .holder.as_ref().map(|holder| format!(" by {holder}")).unwrap_or_default()
+        "cannot listen on {address}: it is in use; stop the process that `ss -ltnp` shows, or set \
+         PORT or QUEEN_BIND_ADDR"
     )]
-    InUse {
-        address: SocketAddr,
-        /// The listening process, if visible in /proc.
-        holder: Option<PortHolder>,
-    },
+    InUse { address: SocketAddr },
     /// For example, missing privileges or a non-local address.
     #[error("cannot listen on {address}: {source}")]
     Other { address: SocketAddr, source: io::Error },
@@ -95,7 +89,7 @@ pub fn bind(
     })
 }
 
-/// Repeats `attempt` for up to `PORT_RELEASE_MS` while the port is in use but has no visible owner:
+/// Repeats `attempt` for up to `PORT_RELEASE_MS` while the port is in use:
 /// the kernel tears down the io_uring of a killed process, and with it the listening socket,
 /// asynchronously.
 fn wait_for_port<T>(
@@ -105,7 +99,7 @@ fn wait_for_port<T>(
     let deadline = Instant::now() + Duration::from_millis(PORT_RELEASE_MS);
     loop {
         match attempt().map_err(|source| listen_error(address, source)) {
-            Err(ListenError::InUse { holder: None, .. }) if Instant::now() < deadline => {
+            Err(ListenError::InUse { .. }) if Instant::now() < deadline => {
                 #[expect(clippy::disallowed_methods, reason = "polls for the port at startup")]
                 std::thread::sleep(Duration::from_millis(10));
             }
@@ -123,7 +117,7 @@ fn socket(address: SocketAddr) -> io::Result<Socket> {
 
 fn listen_error(address: SocketAddr, source: io::Error) -> ListenError {
     if source.kind() == io::ErrorKind::AddrInUse {
-        return ListenError::InUse { address, holder: port_holder::find(address.port()) };
+        return ListenError::InUse { address };
     }
     ListenError::Other { address, source }
 }

@@ -77,19 +77,17 @@ pub fn abort_on_panic() {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use queen_net::PortHolder;
     use std::io;
     use std::net::SocketAddr;
 
     fn all_errors() -> Vec<Fatal> {
         let address = SocketAddr::from(([127, 0, 0, 1], 6632));
         let err = || io::Error::from(io::ErrorKind::PermissionDenied);
-        let holder = Some(PortHolder { pid: 7, command: "queen".into() });
         vec![
             Fatal::Configuration {
                 errors: vec!["PORT: not a number".into(), "QUEEN_IO: unknown".into()],
             },
-            ListenError::InUse { address, holder }.into(),
+            ListenError::InUse { address }.into(),
             ListenError::Other { address, source: err() }.into(),
             Fatal::DriverUnavailable { driver: "uring", err: err() },
             Fatal::System { operation: "starting a shard thread", err: err() },

@@ -119,14 +119,14 @@ fn stalled_clients_do_not_block_shutdown() {
 }
 
 #[test]
-fn port_conflict_error_names_holder() {
+fn port_conflict_error_names_the_remedy() {
     each_dedicated_broker(|broker| {
         let port = broker.address().port();
         let failure = BrokerBuilder::any().start_expecting_failure(port);
         let status = failure.status.and_then(|status| status.code());
         assert_eq!(status, Some(EXIT_ADDRESS_IN_USE), "{failure:?}");
         assert!(failure.output.contains(&port.to_string()), "{failure:?}");
-        assert!(failure.output.contains(&broker.pid().to_string()), "{failure:?}");
+        assert!(failure.output.contains("ss -ltnp"), "{failure:?}");
         assert_eq!(broker.client().get("/health").status, 200);
     });
 }

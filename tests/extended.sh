@@ -41,7 +41,7 @@ step "cluster history" "${cargo_test[@]}" --test history -- --nocapture
 fork_step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --test broker random_api -- --ignored
 step "overload in 256 MiB" python3 tests/memory_limit.py "$debug_broker" 256 3
 step "dependencies" bash tests/dependencies.sh
-step "Python and JavaScript lint" bash tests/lint.sh
+step "Python, JavaScript and shell lint" bash tests/lint.sh
 step "workflows" bash tests/workflows.sh
 step "alert rules and Grafana queries" bash tests/support/promtool.sh
 join_step

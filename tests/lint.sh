@@ -1,25 +1,29 @@
 #!/usr/bin/env bash
 # Checks the formatting of the Python and JavaScript files and lints them, with Ruff and Biome.
-# Also compiles the TypeScript declarations.
-# With --fix, it first corrects what those can. Installs Ruff under target/.
+# Also compiles the TypeScript declarations, and checks new files with mypy, tsc and ShellCheck.
+# With --fix, it first corrects what Ruff and Biome can. Installs ShellCheck with apt-get, and the other tools under target/.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tuning/prerequisites.sh
+source tests/lint/new_files.sh
 require_venv
-require_programs node:nodejs npm
+require_programs git node:nodejs npm shellcheck
 
-venv=$target_dir/ruff
-[ -x "$venv/bin/pip" ] || python3 -m venv "$venv"
-"$venv/bin/python" -m pip install --quiet --disable-pip-version-check ruff==0.17.8
+tools=$target_dir/lint
+[ -x "$tools/venv/bin/pip" ] || python3 -m venv "$tools/venv"
+"$tools/venv/bin/python" -m pip install --quiet --disable-pip-version-check --requirement tests/lint/requirements.txt
+cp tests/lint/package.json "$tools"
+(cd "$tools" && npm install --loglevel=error --no-audit --no-fund --ignore-scripts >/dev/null)
+PATH=$tools/venv/bin:$tools/node_modules/.bin:$PATH
 export RUFF_NO_CACHE=true
-biome=(npx --yes @biomejs/biome@2.6.12 check --error-on-warnings)
 
 if [ "${1:-}" = --fix ]; then
-  "$venv/bin/ruff" check --fix-only
-  "$venv/bin/ruff" format
-  "${biome[@]}" --write
+  ruff check --fix-only
+  ruff format
+  biome check --error-on-warnings --write
 fi
-"$venv/bin/ruff" check
-"$venv/bin/ruff" format --check
-"${biome[@]}"
-npx --yes --package typescript@7.1.2 tsc --noEmit --strict --target es2022 --module preserve tests/clients/queues/types.ts
+ruff check
+ruff format --check
+biome check --error-on-warnings
+tsc --noEmit --strict --target es2022 --module preserve tests/clients/queues/types.ts
+check_new_files "$tools"

@@ -39,8 +39,7 @@ function responseError(status, body) {
   }
   const message = body.detail ?? body.error;
   const mayHaveRun = body.code === "ephemeral_forward_failed" && body.reason !== "not_executed";
-  // A broker of 0.6.0 says this only in the text.
-  const permanent = body.permanent ?? (body.code === "queue_full" && message.includes("can never fit"));
+  const permanent = body.permanent ?? false;
   return new QueenError(mayHaveRun ? "outcome_unknown" : body.code, message, { status, permanent });
 }
 

@@ -45,11 +45,6 @@ function isTemporary(error) {
 const delaysStart = (error) =>
   isTemporary(error) && error.status !== 401 && !(error.status === 503 && error.code === "durable_unavailable");
 
-/** Suppresses the error with which a broker of 0.5.0 rejects a newer field. */
-function unlessUnsupported(error) {
-  if (error.status !== 400) throw error;
-}
-
 const describeJob = ({ key, partition, attempt }) => `job "${key}" (partition "${partition}", attempt ${attempt})`;
 
 /** Subclasses define `popTarget(slots)`, `dispatch(messages)` and `release(message)`. */
@@ -304,8 +299,7 @@ export class DurableWorker extends Worker {
     const ack = { ...toAck(message), ...failure };
     // The broker counts a message that is returned on its own towards `maxDeliveries`.
     if (failure === RETRY) return this.#ack(ack, ack);
-    const results = await this.#ack({ ...ack, defaultRetryLimit: RETRY_LIMIT }).catch(unlessUnsupported);
-    const [{ retryWindowMs = 0 }] = results ?? (await this.#ack(ack));
+    const [{ retryWindowMs = 0 }] = await this.#ack({ ...ack, defaultRetryLimit: RETRY_LIMIT });
     this.failures = retryWindowMs < LONG_RETRY_WINDOW_MS ? this.failures + 1 : 0;
   }
 
@@ -367,8 +361,7 @@ export class DurableWorker extends Worker {
   /** Returns false if the lease is lost. */
   async #setExpiredLeases({ leaseId, partitionId }, count) {
     const body = { seconds: this.#leaseSeconds, expiredLeases: { [partitionId]: count } };
-    const response = await this.send("POST", `/api/v1/lease/${leaseId}/extend`, { body }).catch(unlessUnsupported);
-    return response?.success ?? true;
+    return (await this.send("POST", `/api/v1/lease/${leaseId}/extend`, { body })).success;
   }
 
   /** Returns false if the ack is rejected. Throws if the writes are. */

@@ -69,9 +69,7 @@ def result_of(request, response, content):
         raise QueenError(code, f"a response with status {status} is not from a broker; check the URL", status)
     if code == "ephemeral_forward_failed" and body.get("reason") != "not_executed":
         code = "outcome_unknown"
-    # A broker of 0.6.0 says this only in the text.
-    permanent = body.get("permanent", code == "queue_full" and "can never fit" in message)
-    raise QueenError(code, message, status, permanent=permanent)
+    raise QueenError(code, message, status, permanent=body.get("permanent", False))
 
 
 class Request:

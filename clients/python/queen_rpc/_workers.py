@@ -7,7 +7,7 @@ durable partition, or a single ephemeral message. A *failure* is the fields of a
 import asyncio
 from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from inspect import isawaitable, iscoroutinefunction
 from itertools import groupby
@@ -61,16 +61,6 @@ def is_temporary(error):
     if error.permanent:
         return False
     return error.status in (401, 429, 503) or error.code in OUTAGE_CODES + BLOCKED_WRITE_CODES
-
-
-@contextmanager
-def unless_unsupported():
-    """Suppresses the error with which a broker of 0.5.0 rejects a newer field."""
-    try:
-        yield
-    except QueenError as error:
-        if error.status != 400:
-            raise
 
 
 def ephemeral_ack(message, status):
@@ -414,16 +404,10 @@ class DurableWorker(Worker):
         return failure
 
     async def _set_expired_leases(self, ack, count):
-        with unless_unsupported():
-            return await self._extend(ack["leaseId"], expiredLeases={ack["partitionId"]: count})
-        return True
+        return await self._extend(ack["leaseId"], expiredLeases={ack["partitionId"]: count})
 
     async def _fail(self, ack):
-        result = None
-        with unless_unsupported():
-            [result] = await self._ack([ack | {"defaultRetryLimit": RETRY_LIMIT}])
-        if not result:
-            [result] = await self._ack([ack])
+        [result] = await self._ack([ack | {"defaultRetryLimit": RETRY_LIMIT}])
         self._failures = self._failures + 1 if result.get("retryWindowMs", 0) < LONG_RETRY_WINDOW_MS else 0
 
     async def _commit(self, writes, ack):

@@ -195,10 +195,8 @@ class Proxy(socketserver.ThreadingTCPServer):
         # Responses that contain these bytes wait until this is reset.
         self.held_response = b""
         self.has_held_response = False
-        # These names are changed in requests, so that the broker rejects them as an older one does.
+        # These names are changed in requests, so that the broker rejects them with 400.
         self.unknown_fields = ()
-        # These bytes are changed in responses, as if the broker did not send them.
-        self.garbled = b""
         self.pending_loss = None
         threading.Thread(target=self.serve_forever, args=[0.02]).start()
 
@@ -239,8 +237,6 @@ class Proxy(socketserver.ThreadingTCPServer):
             while source is broker and (text := self.held_response) and text in data:
                 self.has_held_response = True
                 time.sleep(0.03)
-            if source is broker and self.garbled:
-                data = data.replace(self.garbled, self.garbled[::-1])
             if source is broker and (loss := self.pending_loss) and re.search(loss[0], request) and loss[1] in data:
                 self.pending_loss = None
                 loss[2]()

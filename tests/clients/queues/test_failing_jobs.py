@@ -183,11 +183,18 @@ def test_worker_fetches_fewer_jobs_after_it_has_returned_some(client, broker, qu
     assert broker.depth(queue)["processing"] == 1
 
 
-def test_older_broker_applies_its_own_limits(client, broker, proxy, name):
-    broker.configure(name, retryDelay=0)
-    make_suspects(broker, name, "bad")
-    proxy.unknown_fields = b"defaultRetryLimit", b"expiredLeases"
-    client.work(name, concurrency=1, lease=LONG_LEASE)
-    for _ in range(4):
-        client.expect_job("bad").finish(error="declined")
-    assert eventually(lambda: broker.dead_letters(name))[0]["retryCount"] == 3
+def test_rejected_failure_is_reported_and_not_resent(client, broker, proxy, queue):
+    proxy.unknown_fields = [b"defaultRetryLimit"]
+    broker.push(queue, "bad")
+    client.work(queue, concurrency=1, lease=LONG_LEASE)
+    client.expect_job("bad").finish(error="declined")
+    client.wait_for_log("cannot ack a job")
+    assert proxy.count("/ack") == 1
+
+
+def test_suspect_does_not_run_if_its_crash_count_is_rejected(client, broker, proxy, queue):
+    make_suspects(broker, queue, "suspect")
+    proxy.unknown_fields = [b"expiredLeases"]
+    client.work(queue, concurrency=1, lease=LONG_LEASE)
+    client.wait_for_log("cannot ack a job")
+    assert client.jobs.empty()

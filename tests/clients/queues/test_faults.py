@@ -74,10 +74,14 @@ def test_failover_passes_a_broker_that_cannot_reach_the_owner(connect, broker, n
         assert client.ephemeral.push(name, 1)["pushed"] == 1
 
 
-@pytest.mark.parametrize("sign", ["field", "text"])
-def test_push_that_can_never_fit_fails_its_job(client, broker, proxy, queue, name, sign):
-    # A broker of 0.6.0 has only the text.
-    proxy.garbled = b"can never fit" if sign == "field" else b"permanent"
+def test_error_text_does_not_make_an_error_permanent(connect, name):
+    body = '{"error": "the push can never fit", "code": "queue_full"}'
+    with fixed_response("429 Too Many Requests", "application/json", body) as url:
+        with pytest.raises(RemoteError, match="^queue_full: "):
+            connect(QUEEN_URL=url).push(name, 1)
+
+
+def test_push_that_can_never_fit_fails_its_job(client, broker, queue, name):
     broker.configure(name, maxSize=1)
     with pytest.raises(RemoteError, match="^permanent queue_full: "):
         client.push_many(name, [{"payload": 1}, {"payload": 2}])
@@ -85,7 +89,7 @@ def test_push_that_can_never_fit_fails_its_job(client, broker, proxy, queue, nam
     client.work(queue, concurrency=1)
     client.next_job().finish(Writes().push(name, 1).push(name, 2))
     [letter] = eventually(lambda: broker.dead_letters(queue))
-    assert ("can never fit" in letter["errorMessage"]) == (sign == "text")
+    assert "can never fit" in letter["errorMessage"]
 
 
 def test_requests_follow_the_session_to_another_broker(connect, broker, proxy, name):

@@ -1,7 +1,6 @@
 """An event loop in a background thread, on which other threads run coroutines."""
 
 import asyncio
-import concurrent.futures
 import os
 import sys
 import threading
@@ -55,14 +54,13 @@ class LoopThread:
             while not self.wait(future, SIGNAL_CHECK_INTERVAL_S):
                 pass
             return True
-        try:
-            future.exception(min(max(timeout, 0) + REPORT_DELAY_S, threading.TIMEOUT_MAX))
-        except concurrent.futures.TimeoutError as error:
-            if error.__traceback__.tb_next.tb_next:  # The future's own timeout has only two frames.
-                raise  # Since Python 3.11, a signal handler's TimeoutError has the same type.
+        # Since Python 3.11, the future's own timeout has the same type as a signal handler's TimeoutError.
+        if not future.done():
+            completion_lock(future).acquire(timeout=min(max(timeout, 0) + REPORT_DELAY_S, threading.TIMEOUT_MAX))
+        if not future.done():
             return False
-        except concurrent.futures.CancelledError:
-            raise QueenError(*CLOSED.args) from None
+        if future.cancelled():
+            raise QueenError(*CLOSED.args)
         return True
 
     def run(self, coroutine, timeout=None, stalled_code="timeout"):
@@ -155,6 +153,16 @@ class LoopThread:
         self.error = FORKED
         if self.loop:
             self.loop.stop()
+
+
+def completion_lock(future):
+    """Returns a lock that is released when the future is done. One thread at a time may wait for it."""
+    if not hasattr(future, "completion_lock"):  # A callback cannot be removed, so repeated waits share one.
+        lock = threading.Lock()
+        lock.acquire()
+        future.add_done_callback(lambda _: lock.release())
+        future.completion_lock = lock
+    return future.completion_lock
 
 
 async def cancel_other_tasks():

@@ -192,13 +192,32 @@ def test_timeout_of_zero_returns_what_has_arrived(client):
     assert poll(watch).members == client.members("news", LONG)
 
 
+def test_timeout_is_recognized_when_futures_are_instrumented(client, monkeypatch):
+    exception, resume = Future.exception, threading.Event()
+    monkeypatch.setattr(Future, "exception", lambda *arguments: exception(*arguments))
+    client.publish("news", 1, timeout=LONG)
+    client._loop.loop.call_soon_threadsafe(resume.wait, LONG)
+    try:
+        with pytest.raises(QueenError, match="did not respond in time"):
+            client.publish("news", 2, timeout=0.01)
+    finally:
+        resume.set()
+
+
+def test_repeated_waits_add_one_callback(client):
+    future = Future()
+    assert not any(client._loop.wait(future, 0) for _ in range(3))
+    assert len(future._done_callbacks) == 1
+    future.set_result(None)
+    assert all(client._loop.wait(future, None) for _ in range(3))
+
+
 @contextmanager
 def interrupted_by(error):
     """Expects a signal handler to raise the error, while the main thread waits for the client's thread."""
 
     def interrupt(_number, frame):
-        is_acquiring = "waiter.acquire(True" in linecache.getline(frame.f_code.co_filename, frame.f_lineno)
-        if is_acquiring and frame.f_back.f_code is Future.exception.__code__:
+        if "completion_lock(future).acquire(" in linecache.getline(frame.f_code.co_filename, frame.f_lineno):
             signal.setitimer(signal.ITIMER_REAL, LONG)
             signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the wait has ignored the error"))
             raise error

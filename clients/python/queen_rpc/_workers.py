@@ -5,6 +5,7 @@ durable partition, or a single ephemeral message. A *failure* is the fields of a
 """
 
 import asyncio
+import concurrent.futures.thread
 from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -239,9 +240,10 @@ class Worker(Consumer):
         run = self._connection.loop.run_in_executor
         try:
             return run(self._threads, copy_context().run, call_in_thread, self._handler.call, job)
-        except RuntimeError as error:
+        except RuntimeError:
             # While the interpreter waits for the running handlers, every further job would fail.
-            if "shutdown" in str(error):
+            # No public flag shows this, and the main thread still counts as alive.
+            if concurrent.futures.thread._shutdown:
                 log.warning("%r: the worker stops, because the main thread has ended", self._queue)
                 job.cancelled = True
                 self._stop(monotonic() + CLOSE_TIMEOUT_S)

@@ -212,7 +212,19 @@ def test_program_pushes_and_exits_without_warnings(broker, name, program):
     assert broker.stored(name) == [1, 1]
 
 
-def test_exit_without_close_spends_no_retry(broker, queue):
+REWORD_EXECUTOR_ERRORS = """
+from concurrent.futures import ThreadPoolExecutor
+def submit(*arguments, original=ThreadPoolExecutor.submit):
+    try:
+        return original(*arguments)
+    except RuntimeError:
+        raise RuntimeError("reworded") from None
+ThreadPoolExecutor.submit = submit
+"""
+
+
+@pytest.mark.parametrize("setup", ["", REWORD_EXECUTOR_ERRORS], ids=["plain", "reworded"])
+def test_exit_without_close_spends_no_retry(broker, queue, setup):
     program = """
         import concurrent.futures, contextlib, threading, time
         started, executor = threading.Event(), concurrent.futures.ThreadPoolExecutor(1)
@@ -227,7 +239,7 @@ def test_exit_without_close_spends_no_retry(broker, queue):
         started.wait()
     """
     broker.push(queue, "slow", partition="slow")
-    command = [sys.executable, "-c", PREAMBLE + dedent(program), queue]
+    command = [sys.executable, "-c", PREAMBLE + setup + dedent(program), queue]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(command, env=os.environ | {"QUEEN_URL": broker.url}, text=True, **pipes) as process:
         process.stdout.readline()

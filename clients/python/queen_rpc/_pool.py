@@ -34,8 +34,9 @@ class Pool:
         # With a limit, long polls could keep commits and lease extensions waiting.
         connector = Connector(limit=0, ssl=settings.tls or True, resolver=Resolver(), socket_factory=self.new_socket)
         self.session = aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar())
-        self.session._retry_connection = False  # It would resend any GET, including a pop.
         self.detach_at_exit = weakref.finalize(self, self.session.detach)
+        assert hasattr(self.session, "_retry_connection"), f"cannot disable retries in aiohttp {aiohttp.__version__}"
+        self.session._retry_connection = False  # It would resend any GET, including a pop.
 
     def new_socket(self, address):
         created = socket.socket(*address[:3])

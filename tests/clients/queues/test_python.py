@@ -12,6 +12,7 @@ from enum import Enum
 from textwrap import dedent
 from uuid import UUID
 
+import aiohttp
 import pytest
 from pydantic import BaseModel
 from queen_rpc import Client, EphemeralJob, Job, QueenError, SyncClient, Transaction
@@ -210,6 +211,18 @@ def test_program_pushes_and_exits_without_warnings(broker, name, program):
     result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=2 * LONG)
     assert (result.returncode, result.stderr) == (0, "")
     assert broker.stored(name) == [1, 1]
+
+
+def test_request_fails_if_aiohttp_lacks_its_retry_switch(broker, name, monkeypatch):
+    initialize = aiohttp.ClientSession.__init__
+
+    def initialize_without_switch(session, **options):
+        initialize(session, **options)
+        del session._retry_connection
+
+    monkeypatch.setattr(aiohttp.ClientSession, "__init__", initialize_without_switch)
+    with SyncClient(broker.url) as client, pytest.raises(AssertionError, match="aiohttp"):
+        client.push(name, 1)
 
 
 REWORD_EXECUTOR_ERRORS = """

@@ -23,7 +23,7 @@ check_list() {
   fi
 
   # The count misses a replaced line, so also compare with the oldest version that this clone has.
-  commit=$(git log --diff-filter=A --format=%H -- "$unchecked" | tail -n 1)
+  commit=$(git log --diff-filter=A --format=%H -- "$unchecked" 2>/dev/null | tail -n 1) || commit=
   if [ -n "$commit" ]; then
     original=$(git show "$commit:$unchecked")
   else
@@ -98,8 +98,10 @@ check_new_files() {
   local tools=$1 file kind paths files
   local -A files_by_kind=()
   check_list
-  # Includes the files that have not been added yet.
-  paths=$(git -c core.quotePath=false ls-files --cached --others --exclude-standard | grep -vxFf "$unchecked")
+  # An empty repository lists every file that is not ignored, also in an unpacked archive.
+  git init --quiet --bare "$tools/empty.git"
+  paths=$(git --git-dir="$tools/empty.git" --work-tree=. -c core.quotePath=false ls-files --others --exclude-standard |
+    grep -vxFf "$unchecked")
   while IFS= read -r file; do
     [ -f "$file" ] || continue
     kind=$(kind_of "$file")

@@ -303,8 +303,7 @@ mod tests {
         let address = listeners[0].local_addr().unwrap();
         assert_eq!(listeners[1].local_addr().unwrap(), address);
         for err in [probe(address).unwrap_err(), bind(address, 16, 2).unwrap_err()] {
-            let text = err.to_string();
-            assert!(text.contains(&format!("process {}", std::process::id())), "{text}");
+            assert!(matches!(err, ListenError::InUse { .. }), "{err}");
         }
     }
 

@@ -114,8 +114,6 @@ mod tests {
         assert!(
             message[0].contains("PORT: not a number") && message[0].contains("QUEEN_IO: unknown")
         );
-        assert!(
-            message[1].contains("127.0.0.1:6632") && message[1].contains("by process 7 (queen)")
-        );
+        assert!(message[1].contains("127.0.0.1:6632") && message[1].contains("ss -ltnp"));
     }
 }

@@ -223,7 +223,8 @@ fn queues_are_ranked_searched_and_purged() {
         let text = shell.run(&[(line, 0, "c-full")]);
         assert!(text.chars().all(|char| char == '\n' || !char.is_control()), "{text:?}");
     }
-    let frame: Value = serde_json::from_str(&shell.run(&[("top --json -s depth", 0, "")])).unwrap();
+    let frame: Value =
+        serde_json::from_str(&shell.run(&[("top --json -s stored", 0, "")])).unwrap();
     assert_eq!(frame["queues"][0]["depth"], 3);
     assert_eq!(frame["attention"][0]["queue"], "c-full\u{9b}2J");
     shell.run(&[

@@ -10,16 +10,6 @@ use super::server::{SETTINGS, Server, on_each_driver};
 use crate::support::eventually_within;
 
 #[test]
-fn port_in_use_error_names_the_holder() {
-    on_each_driver(SETTINGS, |server| {
-        let err = listener::probe(server.address).unwrap_err().to_string();
-        let holder = format!("process {}", std::process::id());
-        assert!(err.contains(&holder), "{err}");
-        assert!(err.contains(&server.address.to_string()), "{err}");
-    });
-}
-
-#[test]
 fn time_wait_does_not_block_restart() {
     let first = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = first.local_addr().unwrap();

@@ -1,15 +1,17 @@
 //! Brings a database to this broker's schema version.
 //!
 //! `queen.schema_version` has a fingerprint for each version so far. If those are a prefix of this
-//! broker's, and include release 0.3.0, the rest is applied in one transaction. Each version also
-//! names the oldest release that may use it, so a broker can run on a schema that is newer than its
-//! own. Any other database is rejected and left untouched.
+//! broker's, the rest is applied in one transaction. Each version also names the oldest release that
+//! may use it, so a broker can run on a schema that is newer than its own. The [`prototype`] has no
+//! fingerprints, and is converted. Any other database is rejected and left untouched.
 
 use std::sync::LazyLock;
 
 use tokio_postgres::Client;
 
-use super::{BASELINE, FUNCTIONS, MIGRATIONS, classify, fingerprint, incompatible_schema};
+use super::{
+    BASELINE, FUNCTIONS, MIGRATIONS, classify, fingerprint, incompatible_schema, prototype,
+};
 use crate::DbError;
 use crate::error::error_text;
 
@@ -41,12 +43,21 @@ pub struct Migration {
     pub sql: &'static str,
 }
 
+/// The contents of the `queen` schema in a database.
+#[derive(Clone, Copy)]
+enum Installed {
+    /// The schema is missing or has no tables.
+    Nothing,
+    Prototype,
+    Version(usize),
+}
+
 /// The versions of the schema.
 #[derive(Debug)]
 pub struct Schema {
     /// One for each version, from 1.
     fingerprints: Vec<String>,
-    /// One for each version after [`BASELINE`].
+    /// One for each version, from 2.
     migrations: Vec<Migration>,
 }
 
@@ -61,7 +72,8 @@ impl Schema {
     pub fn extended_by(migrations: &[Migration]) -> Schema {
         let migrations = [MIGRATIONS, migrations].concat();
         let mut fingerprints = Vec::from(BASELINE.map(String::from));
-        fingerprints.extend(migrations.iter().map(|step| fingerprint::compute(step.sql)));
+        let later = &migrations[BASELINE.len() - 1..];
+        fingerprints.extend(later.iter().map(|step| fingerprint::compute(step.sql)));
         Schema { fingerprints, migrations }
     }
 
@@ -72,14 +84,15 @@ impl Schema {
     /// Returns the time limit for [`Schema::migrate`], or `None` if the database is up to date.
     ///
     /// # Errors
-    /// [`DbError::Incompatible`] if the database has a schema that is too new, too old or unknown.
+    /// [`DbError::Incompatible`] if the database has a schema that is too new or unknown.
     pub(crate) async fn migration_timeout_ms(
         &self,
         client: &Client,
     ) -> Result<Option<u64>, DbError> {
-        Ok(match self.installed_version(client).await? {
-            0 => Some(CREATE_TIMEOUT_MS),
-            version => (version < self.version()).then_some(UPGRADE_TIMEOUT_MS),
+        Ok(match self.installed(client).await? {
+            Installed::Nothing => Some(CREATE_TIMEOUT_MS),
+            Installed::Version(version) if version >= self.version() => None,
+            Installed::Version(_) | Installed::Prototype => Some(UPGRADE_TIMEOUT_MS),
         })
     }
 
@@ -98,15 +111,27 @@ impl Schema {
         );
         client.batch_execute(&begin).await.map_err(classify)?;
         // Another broker may have migrated during the lock wait.
-        let from = self.installed_version(client).await?;
+        let installed = self.installed(client).await?;
         let to = self.version();
-        if (1..to).contains(&from) {
-            prepare_migration(client, &self.migrations[from - BASELINE.len()..]).await?;
-            tracing::info!(from, to, "migrating the database schema");
-        }
-        for sql in self.scripts_after(from) {
-            client.batch_execute(sql).await.map_err(|err| match from {
-                0 => classify(err),
+        let (from, scripts) = match installed {
+            Installed::Nothing => (0, self.scripts_after(0)),
+            Installed::Prototype => {
+                prototype::check_version(client).await?;
+                reject_running(&prototype::running_brokers(client).await?)?;
+                tracing::info!(to, "converting the database schema of the prototype");
+                (0, [&[prototype::UNLOAD], &self.scripts_after(0)[..], &[prototype::LOAD]].concat())
+            }
+            Installed::Version(from) => {
+                if from < to {
+                    prepare_migration(client, &self.migrations[from - 1..]).await?;
+                    tracing::info!(from, to, "migrating the database schema");
+                }
+                (from, self.scripts_after(from))
+            }
+        };
+        for sql in scripts {
+            client.batch_execute(sql).await.map_err(|err| match installed {
+                Installed::Nothing => classify(err),
                 _ => DbError::connection(format!(
                     "the migration to schema version {to} was rolled back: {}",
                     error_text(&err)
@@ -114,7 +139,7 @@ impl Schema {
             })?;
         }
         for (index, fingerprint) in self.fingerprints.iter().enumerate().skip(from) {
-            let step = index.checked_sub(BASELINE.len()).map(|index| self.migrations[index]);
+            let step = index.checked_sub(1).map(|index| self.migrations[index]);
             let (version, release) = (index as i32 + 1, step.map(|step| step.oldest_release));
             let sql = "INSERT INTO queen.schema_version VALUES ($1, $2, now(), $3)";
             client.execute(sql, &[&version, fingerprint, &release]).await.map_err(classify)?;
@@ -127,22 +152,24 @@ impl Schema {
         let mut scripts = Vec::new();
         if version == 0 {
             scripts.extend([include_str!("namespace.sql"), FUNCTIONS, include_str!("tables.sql")]);
-            version = BASELINE.len() + MIGRATIONS.len();
+            version = 1 + MIGRATIONS.len();
         }
         if version < self.version() {
-            scripts.extend(self.migrations[version - BASELINE.len()..].iter().map(|step| step.sql));
+            scripts.extend(self.migrations[version - 1..].iter().map(|step| step.sql));
             scripts.push(FUNCTIONS);
         }
         scripts
     }
 
-    /// Returns 0 if the schema is missing or has no tables.
-    async fn installed_version(&self, client: &Client) -> Result<usize, DbError> {
+    async fn installed(&self, client: &Client) -> Result<Installed, DbError> {
         let rows = client.query(LIST_TABLES, &[]).await.map_err(classify)?;
         let tables: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
         let Some(first) = tables.first() else {
-            return Ok(0);
+            return Ok(Installed::Nothing);
         };
+        if prototype::is_installed(&tables) {
+            return Ok(Installed::Prototype);
+        }
         // Before release 0.5.0, the table has no `oldest_release`.
         let sql = "SELECT coalesce(fingerprint::text, 'none'), to_json(step) ->> 'oldest_release'
             FROM queen.schema_version AS step ORDER BY version";
@@ -169,11 +196,7 @@ impl Schema {
                  broker's {}); upgrade the broker to {oldest} or later, or restore an earlier backup",
                 self.version()
             ))),
-            version if version < BASELINE.len() => Err(DbError::incompatible(format!(
-                "the database has an incompatible queen schema (version {version} is too old) and was \
-                 not modified; run queen 0.3.0 on it first, which upgrades it"
-            ))),
-            version => Ok(version),
+            version => Ok(Installed::Version(version)),
         }
     }
 }
@@ -186,17 +209,22 @@ async fn prepare_migration(client: &Client, steps: &[Migration]) -> Result<(), D
     let is_too_old =
         |release: &str| steps.iter().any(|step| is_older(release, step.oldest_release));
     let too_old = brokers.iter().filter(|row| is_too_old(row.get("version")));
-    let addresses = Vec::<&str>::from_iter(too_old.map(|row| row.get("address"))).join(", ");
-    if !addresses.is_empty() {
-        return Err(DbError::connection(format!(
-            "the database schema needs a migration; stop the older brokers at {addresses}"
-        )));
-    }
+    reject_running(&Vec::from_iter(too_old.map(|row| row.get("address"))))?;
     if !brokers.is_empty() {
         let sql = format!("SET LOCAL lock_timeout = {ONLINE_LOCK_TIMEOUT_MS}");
         client.batch_execute(&sql).await.map_err(classify)?;
     }
     Ok(())
+}
+
+fn reject_running(addresses: &[String]) -> Result<(), DbError> {
+    if addresses.is_empty() {
+        return Ok(());
+    }
+    Err(DbError::connection(format!(
+        "the database schema needs a migration; stop the older brokers at {}",
+        addresses.join(", ")
+    )))
 }
 
 fn is_older(release: &str, other: &str) -> bool {

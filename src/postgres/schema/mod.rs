@@ -5,6 +5,7 @@
 
 mod fingerprint;
 mod migrate;
+mod prototype;
 
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error};
@@ -45,7 +46,8 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/unix_us.sql"),
 );
 
-/// The fingerprints of the versions up to release 0.3.0, the oldest that can be upgraded.
+/// The fingerprints of the versions up to release 0.3.0. They cannot be computed from [`MIGRATIONS`],
+/// because those releases had function bodies in their scripts.
 const BASELINE: [&str; 11] = [
     "d02eecaa6e4bf6da",
     "bef9866ff91b9f3e",
@@ -60,9 +62,19 @@ const BASELINE: [&str; 11] = [
     "187585b45ef782ef",
 ];
 
-/// The scripts for the later versions, oldest first. Append only: databases record a fingerprint
+/// The scripts for the versions from 2, oldest first. Append only: databases record a fingerprint
 /// of each script, and are rejected if one differs.
 const MIGRATIONS: &[Migration] = &[
+    Migration { oldest_release: "0.3.0", sql: include_str!("migrations/leftovers.sql") },
+    Migration { oldest_release: "0.3.0", sql: include_str!("migrations/spool_report.sql") },
+    Migration { oldest_release: "0.3.0", sql: include_str!("migrations/engine_time.sql") },
+    Migration { oldest_release: "0.3.0", sql: include_str!("migrations/adopted_placement.sql") },
+    Migration { oldest_release: "0.3.0", sql: include_str!("migrations/tenant_scans.sql") },
+    Migration { oldest_release: "0.3.0", sql: include_str!("migrations/discovery_pages.sql") },
+    Migration { oldest_release: "0.3.0", sql: include_str!("migrations/group_progress.sql") },
+    Migration { oldest_release: "0.3.0", sql: include_str!("migrations/lease_duration.sql") },
+    Migration { oldest_release: "0.3.0", sql: include_str!("migrations/large_queues.sql") },
+    Migration { oldest_release: "0.3.0", sql: include_str!("migrations/policy_defaults.sql") },
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/policy_group_expiry.sql") },
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/empty_segments.sql") },
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/oldest_release.sql") },

@@ -1,0 +1,1 @@
+DROP FUNCTION queen.apply_retention(bigint, text, integer, integer);

@@ -8,6 +8,8 @@
 
 use bytes::Buf;
 
+use crate::types::SpoolEntry;
+
 const MAGIC: &[u8; 8] = b"QSPOOL1\n";
 pub(super) const HEADER_BYTES: u64 = 16;
 /// The length, checksum and number that precede a message.
@@ -15,6 +17,18 @@ pub(super) const ENTRY_HEADER_BYTES: usize = 16;
 
 pub(super) fn header(first: u64) -> Vec<u8> {
     [*MAGIC, first.to_le_bytes()].concat()
+}
+
+pub(super) fn append_entry(bytes: &mut Vec<u8>, number: u64, entry: &SpoolEntry) {
+    let start = bytes.len();
+    bytes.extend_from_slice(&[0; 8]);
+    bytes.extend_from_slice(&number.to_le_bytes());
+    entry.write(bytes);
+    let body = &bytes[start + 8..];
+    let length = u32::try_from(body.len()).expect("entry size fits in u32");
+    let checksum = crc32fast::hash(body);
+    bytes[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    bytes[start + 4..start + 8].copy_from_slice(&checksum.to_le_bytes());
 }
 
 /// Returns the number of the first entry of a spool file.

@@ -22,8 +22,9 @@ use rustix::fs::OFlags;
 use uuid::Uuid;
 
 use super::file::{FileName, SpoolFile, directory_id, inspect, is_at, list};
-use super::format::{HEADER_BYTES, IntactEntry, header, intact_entries};
+use super::format::{HEADER_BYTES, IntactEntry, append_entry, header, intact_entries};
 use super::ledger::{SpoolLedger, entry_sizes};
+use super::prototype;
 use crate::types::{SpoolEntry, SpoolReplayResult};
 use queen_types::limits::SPOOL_PAYLOAD_BYTES_MAX;
 use queen_types::{SpoolBacklog, TenantId};
@@ -35,7 +36,7 @@ pub(super) const LOCK_TIMEOUT_MS: u64 = 1_000;
 
 /// Holds the identity of series 0.
 const IDENTITY_FILE: &str = "identity";
-const DAMAGED_EXTENSION: &str = "damaged";
+pub(super) const DAMAGED_EXTENSION: &str = "damaged";
 const EXPIRED_EXTENSION: &str = "expired";
 
 #[derive(Debug, thiserror::Error)]
@@ -94,6 +95,7 @@ impl Spool {
     pub(crate) fn open(dir: &Path, bytes_max: u64, lock_timeout: Duration) -> io::Result<Spool> {
         fs::create_dir_all(dir)?;
         let lock = lock_dir(dir, lock_timeout)?;
+        prototype::convert_files(dir)?;
         let mut spool = Spool {
             dir: dir.to_owned(),
             _lock: lock,
@@ -255,14 +257,7 @@ impl Spool {
         let mut sizes = Vec::new();
         for (number, entry) in (next.first..).zip(entries) {
             let start = bytes.len();
-            bytes.extend_from_slice(&[0; 8]);
-            bytes.extend_from_slice(&number.to_le_bytes());
-            encrypt(next.identity, number, entry).write(&mut bytes);
-            let body = &bytes[start + 8..];
-            let length = u32::try_from(body.len()).expect("entry size fits in u32");
-            let checksum = crc32fast::hash(body);
-            bytes[start..start + 4].copy_from_slice(&length.to_le_bytes());
-            bytes[start + 4..start + 8].copy_from_slice(&checksum.to_le_bytes());
+            append_entry(&mut bytes, number, &encrypt(next.identity, number, entry));
             sizes.push((entry.tenant, bytes.len() - start));
         }
         let total_bytes = self.bytes() + bytes.len() as u64 + HEADER_BYTES;

@@ -6,7 +6,8 @@
 //!
 //! `spooler` decides what to write and replay. `log` manages the files, `file` finds them, and
 //! `format` and `entry` define their contents. `api` carries a replay to the leader, where `plan`
-//! deduplicates and stores it. `ledger` divides the space among tenants.
+//! deduplicates and stores it. `ledger` divides the space among tenants, and `prototype` converts
+//! files from before 0.1.0.
 
 pub mod api;
 mod entry;
@@ -15,6 +16,7 @@ mod format;
 mod ledger;
 mod log;
 mod plan;
+mod prototype;
 pub mod spooler;
 
 #[cfg(test)]

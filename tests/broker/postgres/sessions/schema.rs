@@ -8,6 +8,7 @@ use std::{fs, thread};
 use queen_postgres::{DbError, Migration, Schema, Session};
 
 use super::server::{Database, RULES, Server, connection_error, incompatible_error};
+use crate::durable::formats::{database_sql, fixture_names};
 use crate::support::data_dir::installations;
 use crate::support::poll::eventually;
 
@@ -45,13 +46,32 @@ fn assert_rejected(database: &Database) -> String {
 }
 
 #[test]
-fn schema_from_numbered_migrations_is_rejected() {
+fn unknown_numbered_migrations_are_rejected() {
     let database = Server::shared().database();
-    drop(database.open());
-    database.run(
-        "DROP TABLE queen.schema_version; CREATE TABLE queen.migration AS SELECT 14 AS number",
-    );
-    assert!(assert_rejected(&database).contains("no fingerprint"));
+    database.run(&database_sql("prototype"));
+    database.run("INSERT INTO queen.migration VALUES (15, 'unknown')");
+    assert!(assert_rejected(&database).contains("migration 15 of a development build"));
+}
+
+#[test]
+fn prototype_is_converted_only_after_its_brokers_have_stopped() {
+    let database = Server::shared().database();
+    database.run(&database_sql("prototype"));
+    database.run("UPDATE queen.broker SET name = 'old:6632', seen_at = now() + interval '14 s'");
+    assert!(connection_error(database.try_open()).contains("stop the older brokers at old:6632"));
+    database.run("UPDATE queen.broker SET seen_at = now() - interval '16 s'");
+    open_concurrently(&database, 4);
+}
+
+#[test]
+fn failed_conversion_of_the_prototype_changes_nothing() {
+    let database = Server::shared().database();
+    database.run(&database_sql("prototype"));
+    database.run("DELETE FROM queen.broker; CREATE VIEW public.mine AS TABLE queen.trace");
+    let rows = "SELECT string_agg(payload::text, '' ORDER BY payload) FROM queen.durable_segment";
+    let before = (dump(&database, "--schema-only"), database.value(rows));
+    assert!(connection_error(database.try_open()).contains("rolled back"));
+    assert_eq!((dump(&database, "--schema-only"), database.value(rows)), before);
 }
 
 #[test]
@@ -106,10 +126,12 @@ fn operator_columns_are_documented() {
     assert_eq!(database.value(undocumented), "");
 }
 
-/// The definitions and rows of the `queen` schema by object, without `--` comments and indentation.
-fn dump(database: &Database) -> BTreeMap<String, String> {
+const WITH_ROWS: &str = "--exclude-table-data=queen.schema_version";
+
+/// The `queen` schema by object, without `--` comments and indentation. `option` is for `pg_dump`.
+fn dump(database: &Database, option: &str) -> BTreeMap<String, String> {
     let output = Command::new(installations()[0].dir().join("pg_dump"))
-        .args(["--schema=queen", "--exclude-table-data=queen.schema_version", "--no-owner"])
+        .args(["--schema=queen", option, "--no-owner"])
         .args(["--username=queen", "--port", &database.server.port.to_string(), "--host"])
         .arg(database.server.sockets())
         .arg(&database.name)
@@ -132,21 +154,10 @@ fn dump(database: &Database) -> BTreeMap<String, String> {
     objects
 }
 
-const SCHEMA_0_3_0: &str = include_str!("../../durable/schema_0_3_0.sql");
-
-#[test]
-fn database_from_before_0_3_0_is_left_untouched() {
-    let database = Server::shared().database();
-    database.run(SCHEMA_0_3_0);
-    database.run("DELETE FROM queen.schema_version WHERE version > 8");
-    let reason = assert_rejected(&database);
-    assert!(reason.contains("run queen 0.3.0 on it first"), "{reason}");
-}
-
 #[test]
 fn upgrade_replaces_the_functions() {
     let database = Server::shared().database();
-    database.run(&SCHEMA_0_3_0.replace("FROM moment) * 1000000", "FROM moment) * 7"));
+    database.run(&database_sql("0.3.0").replace("FROM moment) * 1000000", "FROM moment) * 7"));
     let one_second = || database.value("SELECT queen.unix_us(to_timestamp(1))");
     assert_eq!(one_second(), "7");
     upgrade(&database, &["-- Changes only a function."]).expect("migrate");
@@ -156,23 +167,36 @@ fn upgrade_replaces_the_functions() {
 #[test]
 fn current_definitions_match_the_migrations() {
     let server = Server::shared();
-    let migrated = server.database();
-    migrated.run(SCHEMA_0_3_0);
-    migrated.try_open().expect("migrate");
     let defined = server.database();
     defined.try_open().expect("create");
+    // The comment is set only by the broker that creates the schema.
+    const PREPARE: &str = "DELETE FROM queen.broker; COMMENT ON SCHEMA queen IS NULL";
+    defined.run(PREPARE);
+    let defined = dump(&defined, "--schema-only");
+    for fixture in fixture_names() {
+        let migrated = server.database();
+        migrated.run(&database_sql(&fixture));
+        migrated.run(PREPARE);
+        migrated.try_open().expect("migrate");
+        assert_same_objects(&fixture, &dump(&migrated, "--schema-only"), &defined);
+    }
+}
 
-    let (migrated, defined) = (dump(&migrated), dump(&defined));
+fn assert_same_objects(
+    fixture: &str,
+    migrated: &BTreeMap<String, String>,
+    defined: &BTreeMap<String, String>,
+) {
     assert!(migrated.keys().any(|name| name.contains("begin_term")), "{migrated:?}");
     let mut differences = String::new();
     for name in BTreeSet::from_iter(migrated.keys().chain(defined.keys())) {
-        let [expected, found] = [&migrated, &defined]
-            .map(|objects| objects.get(name).map_or("  none\n", String::as_str));
+        let [expected, found] =
+            [migrated, defined].map(|objects| objects.get(name).map_or("  none\n", String::as_str));
         if expected != found {
             differences += &format!("\n{name}\nmigrations:\n{expected}definitions:\n{found}");
         }
     }
-    assert!(differences.is_empty(), "a migration is missing or incomplete:\n{differences}");
+    assert!(differences.is_empty(), "a migration from {fixture} is incomplete:\n{differences}");
 }
 
 const ADD_COLUMN: &str = "ALTER TABLE queen.switch ADD runs integer DEFAULT 0 -- no final newline";
@@ -248,9 +272,9 @@ fn older_broker_runs_during_and_after_an_additive_migration() {
     let database = Server::shared().database();
     let _heartbeat = join(&database, THIS_RELEASE);
     eventually("the migration runs", || migrate(&database, &[ADDITIVE]).is_ok());
-    let migrated = dump(&database);
+    let migrated = dump(&database, WITH_ROWS);
     assert!(database.open().changes(None, &mut || true).is_ok());
-    assert_eq!(dump(&database), migrated);
+    assert_eq!(dump(&database, WITH_ROWS), migrated);
 }
 
 #[test]

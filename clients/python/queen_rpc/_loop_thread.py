@@ -21,6 +21,64 @@ END = object()
 REPORT_DELAY_S = 0.1
 
 
+class Submission:
+    """A coroutine that another thread waits for.
+
+    A signal handler that raises inside a method of `concurrent.futures.Future` can leave its lock held,
+    which would block the loop for ever. Here, the loop acquires no lock.
+    """
+
+    def __init__(self, coroutine):
+        self.unstarted = [coroutine]  # Either the loop or `withdraw` takes it.
+        self.task = None
+        self.ended = threading.Lock()
+        self.ended.acquire()
+
+    def take_coroutine(self):
+        try:
+            return self.unstarted.pop()
+        except IndexError:
+            return None
+
+    def start(self):
+        if coroutine := self.take_coroutine():
+            self.task = asyncio.create_task(coroutine)
+            self.task.add_done_callback(self.on_done)
+
+    def on_done(self, task):
+        if not task.cancelled():
+            task.exception()  # The thread may have left, and asyncio would then log it.
+        self.ended.release()
+
+    def cancel(self):
+        if self.task:
+            self.task.cancel()
+
+    def withdraw(self):
+        """Returns whether the coroutine will never start."""
+        if coroutine := self.take_coroutine():
+            coroutine.close()
+        return bool(coroutine)
+
+    def is_done(self):
+        return bool(self.task) and self.task.done()
+
+    def wait(self, timeout):
+        """Returns whether the coroutine has ended."""
+        if timeout is None:
+            while not self.ended.acquire(timeout=SIGNAL_CHECK_INTERVAL_S):
+                pass
+        else:
+            self.ended.acquire(timeout=min(max(timeout, 0) + REPORT_DELAY_S, threading.TIMEOUT_MAX))
+        return self.is_done()
+
+    def result(self):
+        """Raises "closed" if the loop has cancelled the coroutine."""
+        if self.task.cancelled():
+            raise QueenError(*CLOSED.args)
+        return self.task.result()
+
+
 class LoopThread:
     """Starts with its first coroutine. A wait with a timeout does not depend on that thread."""
 
@@ -28,75 +86,57 @@ class LoopThread:
         self.lock = threading.RLock()  # A signal handler may use the client.
         self.loop = self.thread = self.error = self.pid = None
 
-    def submit(self, coroutine):
-        """Returns a future of the result. It is cancelled if the loop stops first."""
+    def current_error(self):
+        """Returns why the loop takes no more work, or None."""
+        if self.pid and self.pid != os.getpid():  # Native code can fork without Python's hooks.
+            self.error = FORKED
+        elif sys.is_finalizing():  # Other threads no longer run.
+            self.error = CLOSED
+        return self.error
+
+    def submit(self, submission):
+        """Its coroutine is cancelled if the loop stops first."""
         try:
-            if self.pid and self.pid != os.getpid():  # Native code can fork without Python's hooks.
-                self.error = FORKED
-            elif sys.is_finalizing():  # Other threads no longer run.
-                self.error = CLOSED
-            if not self.error:  # After a fork, a thread of the parent may hold the lock.
+            if not self.current_error():  # After a fork, a thread of the parent may hold the lock.
                 with self.lock:
                     if not self.error:
-                        return asyncio.run_coroutine_threadsafe(coroutine, self.loop or self.start())
+                        return (self.loop or self.start()).call_soon_threadsafe(submission.start)
             raise QueenError(*self.error.args)
         except Exception:
-            coroutine.close()
+            submission.withdraw()
             raise
+
+    def call_soon(self, callback):
+        """Does nothing if the loop has been closed."""
+        try:
+            self.loop.call_soon_threadsafe(callback)
+        except RuntimeError:
+            if not self.loop.is_closed():  # It is from a signal handler.
+                raise
 
     def check_thread(self):
         if threading.current_thread() is self.thread:
             raise RuntimeError("an async handler or connection callback cannot use its SyncClient")
 
-    def wait(self, future, timeout):
-        """Returns whether the future is done. Raises "closed" if the loop has cancelled it."""
-        if timeout is None:
-            while not self.wait(future, SIGNAL_CHECK_INTERVAL_S):
-                pass
-            return True
-        # Since Python 3.11, the future's own timeout has the same type as a signal handler's TimeoutError.
-        if not future.done():
-            completion_lock(future).acquire(timeout=min(max(timeout, 0) + REPORT_DELAY_S, threading.TIMEOUT_MAX))
-        if not future.done():
-            return False
-        if future.cancelled():
-            raise QueenError(*CLOSED.args)
-        return True
-
     def run(self, coroutine, timeout=None, stalled_code="timeout"):
         """Returns the result. The timeout, or an interruption such as KeyboardInterrupt, cancels the coroutine."""
-        is_wanted, task = True, None
-
-        async def run_if_wanted():
-            nonlocal task
-            task = asyncio.current_task()
-            if is_wanted:
-                return await coroutine
-            coroutine.close()
-
+        submission = Submission(coroutine)
         try:
             self.check_thread()
-            future = self.submit(run_if_wanted())
-        except Exception:
-            coroutine.close()
-            raise
-        else:
-            if self.wait(future, timeout):
-                return future.result()
+            self.submit(submission)
+            if submission.wait(timeout):
+                return submission.result()
             raise QueenError(stalled_code, STALLED)
         finally:
-            is_wanted = False
-            # An interruption can arrive before the future has been returned.
-            if task and not task.done():
-                with suppress(RuntimeError):  # The loop is closed.
-                    self.loop.call_soon_threadsafe(task.cancel)
+            if not (submission.is_done() or submission.withdraw()) and self.loop and not self.error:
+                self.call_soon(submission.cancel)
 
     def run_close(self, coroutine, timeout):
         """The coroutine continues after the timeout. Does nothing if the loop has stopped."""
         with suppress(QueenError):
-            future = self.submit(coroutine)
-            if threading.current_thread() is not self.thread and self.wait(future, timeout):
-                future.result()
+            self.submit(submission := Submission(coroutine))
+            if threading.current_thread() is not self.thread and submission.wait(timeout):
+                submission.result()
 
     def iterate(self, iterator, get_timeout):
         """Yields the items of an asynchronous generator, and closes it when the caller leaves."""
@@ -107,7 +147,7 @@ class LoopThread:
         finally:
             # Does not wait, because the garbage collector can run this in any thread.
             with suppress(QueenError):
-                self.submit(close_generator(iterator))
+                self.submit(Submission(close_generator(iterator)))
 
     def start(self):
         check_uwsgi()
@@ -153,16 +193,6 @@ class LoopThread:
         self.error = FORKED
         if self.loop:
             self.loop.stop()
-
-
-def completion_lock(future):
-    """Returns a lock that is released when the future is done. One thread at a time may wait for it."""
-    if not hasattr(future, "completion_lock"):  # A callback cannot be removed, so repeated waits share one.
-        lock = threading.Lock()
-        lock.acquire()
-        future.add_done_callback(lambda _: lock.release())
-        future.completion_lock = lock
-    return future.completion_lock
 
 
 async def cancel_other_tasks():

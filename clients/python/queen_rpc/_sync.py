@@ -3,24 +3,27 @@
 import _thread
 import asyncio
 import os
+import threading
 import time
-from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
 from functools import wraps
 from importlib import import_module
 from inspect import isasyncgenfunction, iscoroutinefunction
+from math import inf
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import queen_rpc
 
 from ._calls import TIMEOUT_S, effective_timeout
-from ._loop_thread import END, FORKED, LoopThread, next_item
+from ._inbox import RETURNED_GAP, Inbox
+from ._loop_thread import FORKED, LoopThread
 from ._members import CLOSE_TIMEOUT_S
+from ._presence import MemberEvent
 from ._protocol import GapError, QueenError, log
 from ._queues import DurableQueues, EphemeralQueues, KeyValueStore, Object
 from ._signals import stop_signals
 from ._streams import STREAM_TIMEOUT_S
-from ._timers import BACKOFF_MAX_S, with_timeout
+from ._timers import BACKOFF_MAX_S
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
@@ -37,12 +40,6 @@ def restart_clients():
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=restart_clients)
-
-
-def countdown(timeout):
-    """Returns a function that gives the rest of a timeout, which may be None."""
-    started = time.monotonic()
-    return lambda: None if timeout is None else timeout - (time.monotonic() - started)
 
 
 def blocking(
@@ -213,8 +210,7 @@ class SyncClient:
         # The threads that were reading them do not exist in this process.
         for name in {feed._name for feed in self._feeds}:
             log.warning("%r is not followed after a fork; subscribe again, or use listen", name)
-        while self._feeds:
-            self._feeds.pop()._late_reads.clear()  # These reads would never end in this process.
+        self._feeds.clear()
         for listener in self._listeners:
             listener._start(None)
 
@@ -270,57 +266,52 @@ class SyncEphemeralQueues(SyncRoutes):
 class Feed:
     """An iterator that ends when it or its client is closed, which any thread may do."""
 
-    def __init__(self, client, name, source):
+    def __init__(self, client, name, source, on_gap=None):
         self._loop = client._loop
         self._feeds = client._feeds
         self._name = name
         self._source = source
-        self._late_reads = deque()  # Cancelling a read that the loop has not ended could lose its item.
+        self._on_gap = on_gap
+        self._inbox = Inbox(self._loop, name, source)
         self._feeds.add(self)
 
     def __iter__(self):
         return self
 
-    def __next__(self) -> Any:
-        return self.next()
-
     def next(self, timeout: float | None = None) -> Any:
         """Returns the next item. Raises TimeoutError if none arrives within `timeout` seconds."""
-        self._loop.check_thread()
-        try:
-            item = self._read(timeout)
-        except asyncio.TimeoutError:
-            raise TimeoutError(f"nothing has arrived from {self._name!r}") from None
-        except QueenError as error:
-            if error.code != "closed" or self._loop.error is FORKED:
-                raise
-            item = END
-        if item is END:
-            raise StopIteration
-        return item
-
-    def _read(self, timeout):
-        async def read():
-            # A watch that is polled would never get its list if each timeout cancelled the request for it.
-            if timeout is None or (isinstance(self._source, queen_rpc.MemberWatch) and self._source._is_stale):
-                return await next_item(self._source)
-            return await with_timeout(next_item(self._source), timeout)
-
-        time_left = countdown(timeout)
+        deadline = inf if timeout is None else time.monotonic() + timeout
+        items = self._inbox.items
+        # A signal handler could raise at any call or branch after a `del`, and the item would be lost.
         while True:
-            try:
-                future, is_late = self._late_reads.popleft(), True
-            except IndexError:
-                future, is_late = self._loop.submit(read()), False
-            try:
-                if not self._loop.wait(future, time_left()):
-                    raise asyncio.TimeoutError
-            except BaseException:  # Includes the exceptions of signal handlers and of `gevent.Timeout`.
-                if not future.cancelled():
-                    self._late_reads.append(future)
-                raise
-            if not (is_late and isinstance(future.exception(), asyncio.TimeoutError)):
-                return future.result()
+            key, item = self._peek(deadline)
+            if not isinstance(item, Exception):
+                try:
+                    del items[key]
+                    return item
+                except KeyError:  # Another thread has taken it.
+                    continue
+            elif isinstance(item, GapError) and self._on_gap is not None:
+                try:
+                    del items[key]
+                except KeyError:
+                    continue
+                try:
+                    self._on_gap()
+                except BaseException:
+                    items[RETURNED_GAP] = item
+                    raise
+            else:
+                try:
+                    del items[key]
+                except KeyError:
+                    continue
+                raise item
+
+    __next__ = next  # A method that called `next` could be interrupted after that call.
+
+    def _peek(self, deadline):
+        return self._inbox.peek(deadline)
 
     def close(self) -> None:
         """Stops receiving. Does nothing in a forked process."""
@@ -337,31 +328,41 @@ class Feed:
 class SyncSubscription(Feed):
     """An iterator over published payloads. See `Subscription`."""
 
-    def __init__(self, client, topic, subscription, on_gap):
-        super().__init__(client, topic, subscription)
-        self._on_gap = on_gap
-
-    def next(self, timeout: float | None = None) -> Any:
-        """Returns the next payload. Raises TimeoutError if nothing arrives for `timeout` seconds."""
-        time_left = countdown(timeout)
-        while True:
-            try:
-                return super().next(time_left())
-            except GapError:
-                if self._on_gap is None:
-                    raise
-            self._on_gap()
-
 
 class SyncMemberWatch(Feed):
     """An iterator over the member events of a service or topic. See `MemberWatch`."""
+
+    def __init__(self, client, name, watch):
+        super().__init__(client, name, watch)
+        self._members = {}  # By id. Those of `watch` include the events in the inbox.
+        self._applying = threading.RLock()
 
     @property
     def members(self) -> "list[queen_rpc.Member]":
         """The members as of the last event."""
         if self._loop.error is FORKED:
             raise QueenError(*FORKED.args)
-        return self._source.members
+        return list(self._members.values())
+
+    def _peek(self, deadline):
+        key, event = super()._peek(deadline)
+        if self._source._changes._closing:
+            raise StopIteration
+        # The lock keeps a slow reader from applying an event after later ones.
+        with self._applying:
+            if key in self._inbox.items:
+                self._apply(event)
+        return key, event
+
+    def _apply(self, event):
+        """After an interruption, this runs again for the same event."""
+        match event:
+            case MemberEvent("list", _, members):
+                self._members = {member.id: member for member in members}
+            case MemberEvent("joined", member):
+                self._members[member.id] = member
+            case MemberEvent("left", member):
+                self._members.pop(member.id, None)
 
 
 class Listener:

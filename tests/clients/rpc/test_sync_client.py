@@ -1,17 +1,18 @@
 """Tests SyncClient, with the fixtures of docs/guides/testing.md."""
 
-import asyncio
+import gc
 import linecache
 import multiprocessing
 import os
 import queue
+import random
 import runpy
 import signal
 import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -129,7 +130,7 @@ def test_leaving_or_interrupting_a_call_cancels_its_handler(client):
 
 
 def test_interruption_just_after_a_call_is_submitted_cancels_it(client, monkeypatch):
-    contexts, submit = [], asyncio.run_coroutine_threadsafe
+    contexts, submit = [], client._loop.submit
 
     def hang(_, context):
         contexts.append(context)
@@ -142,7 +143,7 @@ def test_interruption_just_after_a_call_is_submitted_cancels_it(client, monkeypa
         raise KeyboardInterrupt
 
     client.serve("early", hang, concurrency=1)
-    monkeypatch.setattr(asyncio, "run_coroutine_threadsafe", submit_and_interrupt)
+    monkeypatch.setattr(client._loop, "submit", submit_and_interrupt)
     with pytest.raises(KeyboardInterrupt):
         client.request("early", None, 600)
     eventually(lambda: contexts[0].cancelled)
@@ -192,32 +193,12 @@ def test_timeout_of_zero_returns_what_has_arrived(client):
     assert poll(watch).members == client.members("news", LONG)
 
 
-def test_timeout_is_recognized_when_futures_are_instrumented(client, monkeypatch):
-    exception, resume = Future.exception, threading.Event()
-    monkeypatch.setattr(Future, "exception", lambda *arguments: exception(*arguments))
-    client.publish("news", 1, timeout=LONG)
-    client._loop.loop.call_soon_threadsafe(resume.wait, LONG)
-    try:
-        with pytest.raises(QueenError, match="did not respond in time"):
-            client.publish("news", 2, timeout=0.01)
-    finally:
-        resume.set()
-
-
-def test_repeated_waits_add_one_callback(client):
-    future = Future()
-    assert not any(client._loop.wait(future, 0) for _ in range(3))
-    assert len(future._done_callbacks) == 1
-    future.set_result(None)
-    assert all(client._loop.wait(future, None) for _ in range(3))
-
-
 @contextmanager
 def interrupted_by(error):
     """Expects a signal handler to raise the error, while the main thread waits for the client's thread."""
 
     def interrupt(_number, frame):
-        if "completion_lock(future).acquire(" in linecache.getline(frame.f_code.co_filename, frame.f_lineno):
+        if ".acquire(timeout=" in linecache.getline(frame.f_code.co_filename, frame.f_lineno):
             signal.setitimer(signal.ITIMER_REAL, LONG)
             signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the wait has ignored the error"))
             raise error
@@ -259,9 +240,134 @@ def test_gap_that_an_interrupted_read_has_taken_is_raised_once(client):
     assert news.next(LONG) == 1
 
 
-def test_read_that_gevent_interrupts_loses_nothing(queen_url):
+class Interrupt(Exception):
+    pass
+
+
+@contextmanager
+def frequent_interrupts():
+    """Raises Interrupt at random points in the library, but not in the functions of this file that it calls."""
+
+    def interrupt(_number, frame):
+        signal.setitimer(signal.ITIMER_REAL, random.uniform(5e-6, 3e-4))
+        while frame and "queen_rpc" not in frame.f_code.co_filename and frame.f_code.co_filename != __file__:
+            frame = frame.f_back
+        if frame and frame.f_code.co_filename != __file__:
+            raise Interrupt
+
+    gc.disable()  # Python would only print an exception in a finalizer.
+    previous = signal.signal(signal.SIGALRM, interrupt)
+    signal.setitimer(signal.ITIMER_REAL, 1e-3)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGALRM, lambda *_: None)
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, previous)
+        gc.enable()
+
+
+def receive(client, subscription, items):
+    """Adds messages, and a gap for each "gap", as if the broker had sent them."""
+
+    async def add():
+        missing = sys.modules["queen_rpc._members"].MISSING
+        for item in items:
+            subscription._source._add(missing if item == "gap" else (b"%d" % item, b""))
+
+    client._loop.run(add())
+
+
+@pytest.mark.parametrize("has_on_gap", [False, True])
+@pytest.mark.parametrize("method", ["next", "__next__"])
+def test_signals_at_any_point_of_a_read_lose_nothing(client, method, has_on_gap):
+    sent, received = [number if number % 10 else "gap" for number in range(5000)], []
+    news = client.subscribe("news", on_gap=(lambda: received.append("gap")) if has_on_gap else None)
+    receive(client, news, [*sent, -1, -1, -1])
+    read, deadline = getattr(news, method), time.monotonic() + LONG
+    with frequent_interrupts():
+        while received[-1:] != [-1] and time.monotonic() < deadline:
+            try:
+                received.append(read())
+            except GapError:
+                received.append("gap")
+            except Interrupt:
+                pass
+    # A gap is reported again if the signal comes as `on_gap` returns.
+    assert [item for item, previous in zip(received, [None, *received]) if not item == previous == "gap"] == [*sent, -1]
+
+
+def test_signals_at_any_point_of_a_call_leave_the_client_usable(queen_url):
     program = """
-from gevent import Timeout, monkey
+import queen_rpc, sys
+from test_sync_client import LONG, Interrupt, frequent_interrupts
+
+client = queen_rpc.SyncClient(sys.argv[1])
+client.members("news", LONG)
+with frequent_interrupts():
+    for _ in range(3000):
+        try:
+            client.members("news", LONG)
+        except Interrupt:
+            pass
+client.members("news", LONG)
+"""
+    command = [sys.executable, "-Wignore", "-c", program, queen_url]
+    subprocess.run(command, cwd=Path(__file__).parent, check=True, timeout=2 * LONG)
+
+
+def test_gap_is_reported_until_on_gap_has_returned(client):
+    errors = [KeyboardInterrupt, ValueError]
+
+    def on_gap():
+        if errors:
+            raise errors.pop()
+        drained.append(news.next(LONG))
+
+    news, drained = client.subscribe("news", on_gap=on_gap), []
+    receive(client, news, ["gap", 1, 2])
+    for error in ValueError, KeyboardInterrupt:
+        with pytest.raises(error):
+            news.next(LONG)
+    assert (news.next(LONG), drained) == (2, [1])
+
+
+def test_threads_that_share_a_subscription_get_each_item_once(client):
+    gaps = []
+    news = client.subscribe("news", on_gap=lambda: gaps.append(1))
+    with ThreadPoolExecutor() as threads:
+        readers = [threads.submit(list, news) for _ in range(4)]
+        receive(client, news, [*range(1000), "gap", *range(1000, 2000)])
+        news.close()
+        assert sorted(item for reader in readers for item in reader.result(LONG)) == list(range(2000))
+    assert gaps == [1]
+
+
+def test_subscription_that_is_not_read_stays_bounded(client):
+    news = client.subscribe("news")
+    receive(client, news, range(500))
+    assert news.next(LONG) == 0
+    assert len(news._source._received) > 400
+
+
+def test_members_of_a_watch_are_those_of_the_last_event_that_was_read(client):
+    watch = client.watch_members("news")
+    assert watch.next(LONG).members == []
+    subscriptions = [client.subscribe("news", label=label) for label in range(2)]
+    subscriptions[0].close()
+    for labels in [0], [0, 1], [1]:
+        watch.next(LONG)
+        assert [member.label for member in watch.members] == labels
+    subscriptions[1].close()
+    watch.close()
+    assert list(watch) == []
+
+
+@pytest.mark.parametrize("first_import", ["gevent", "queen_rpc"])
+def test_read_that_gevent_interrupts_loses_nothing(queen_url, first_import):
+    program = f"""
+import {first_import}
+from gevent import Timeout, monkey, spawn
 monkey.patch_all()
 import queen_rpc, sys
 
@@ -271,9 +377,18 @@ with Timeout(0.05, False):
     news.next()
 for number in range(3):
     client.publish("news", number, timeout=60)
-assert news.next() == 0
+assert [news.next() for _ in range(3)] == [0, 1, 2]
+
+# Polling must let the other greenlets run.
+spawn(client.publish, "news", 3, timeout=60)
+while True:
+    try:
+        assert news.next(0) == 3
+        break
+    except TimeoutError:
+        pass
 """
-    subprocess.run([sys.executable, "-c", program, queen_url], check=True, timeout=LONG)
+    subprocess.run([sys.executable, "-Wignore", "-c", program, queen_url], check=True, timeout=LONG)
 
 
 def test_failure_of_a_listener_counts_as_a_gap(client):

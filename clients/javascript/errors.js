@@ -1,5 +1,7 @@
 // The errors of the library. See "Errors" in docs/reference/calls.md.
 
+import { brand } from "./brands.js";
+
 /** The operation was not executed, for a reason that will pass. */
 export const TRANSIENT_CODES = new Set([
   "owner_moved",
@@ -33,6 +35,11 @@ export class ApplicationError extends Error {
 export class PermanentError extends Error {
   name = "PermanentError";
 }
+
+brand(QueenError, "QueenError");
+brand(GapError, "GapError");
+brand(ApplicationError, "ApplicationError");
+brand(PermanentError, "PermanentError");
 
 export const closedError = () => new QueenError("closed", "the client or service is closed");
 

@@ -1,5 +1,6 @@
 // Durable writes as plain data, and their encoding for the broker.
 
+import { brand } from "./brands.js";
 import { QueenError } from "./errors.js";
 import { checkNames } from "./http.js";
 import { DURATION, STRING, checkOptions } from "./options.js";
@@ -135,3 +136,5 @@ export class Job extends Transaction {
     Object.assign(this, { payload, partition, key, attempt, subject, signal: signal ?? new AbortController().signal });
   }
 }
+
+brand(Job, "Job");

@@ -4,12 +4,13 @@ import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { getEventListeners, once } from "node:events";
-import { createReadStream, readFileSync } from "node:fs";
+import { cpSync, createReadStream, readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { connect } from "node:net";
+import { dirname, join } from "node:path";
 import { pipeline } from "node:stream";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client, Job, Transaction } from "../../../clients/javascript/index.js";
+import { Client, GapError, Job, QueenError, Transaction } from "../../../clients/javascript/index.js";
 
 const [url, secureUrl, certificate, prefix] = process.argv.slice(2);
 const LONG = { timeoutMs: 600_000 };
@@ -148,6 +149,40 @@ const checks = {
     await client.work(queue, () => (stream = createReadStream(`${certificate}.missing`)), { concurrency: 1 });
     await until(() => error && stream.closed);
     assert.match(error.message, /must not be a generator/);
+    await client.close();
+  },
+
+  async classesOfAnotherCopyOfTheModuleAreRecognized(_client, queue) {
+    const directory = join(dirname(certificate), "copy");
+    const filter = (path) => !path.endsWith("node_modules");
+    cpSync(new URL("../../../clients/javascript", import.meta.url), directory, { recursive: true, filter });
+    const copy = await import(join(directory, "client.js"));
+    const client = new Client(url, { onError() {} });
+    const end = (how, error) => (how === "throw" ? Promise.reject(error) : error);
+
+    let attempts = 0;
+    function handler(job) {
+      attempts++;
+      job.put(prefix, "declined", 1, { ttlMs: Infinity });
+      return end(job.payload, new copy.PermanentError("declined"));
+    }
+    for (const how of ["return", "throw", "last"]) await client.push(queue, how, { ...LONG, partition: "one" });
+    await client.configure(queue, { retryDelay: 0, retryLimit: 1 }, LONG);
+    let isDone = false;
+    await client.work(queue, (job) => (job.payload === "last" ? (isDone = true) : handler(job)), { concurrency: 1 });
+    await until(() => isDone);
+    assert.deepEqual([attempts, await client.kv.get(prefix, "declined", LONG)], [2, undefined]);
+
+    await client.serve(queue, (how) => end(how, new copy.ApplicationError("sold_out", "no tea")), { concurrency: 1 });
+    for (const how of ["return", "throw"]) {
+      const error = await client.request(queue, how, LONG).catch((error) => error);
+      assert.equal(error.handlerCode, "sold_out");
+      assert.ok(error instanceof copy.QueenError && !(error instanceof copy.GapError));
+    }
+    await assert.rejects(client.commit(new copy.Job(null)), TypeError);
+    assert.ok(new copy.GapError("news") instanceof GapError && new copy.GapError("news") instanceof QueenError);
+    class Declined extends copy.PermanentError {}
+    assert.ok(new Declined() instanceof Declined && !(new copy.PermanentError() instanceof Declined));
     await client.close();
   },
 

@@ -75,6 +75,28 @@ export async function discardStream(parts) {
   await parts[Symbol.asyncIterator]?.().return?.();
 }
 
+/** Unlike the iterator of a `ReadableStream`, its reader can cancel it during a read. */
+const readerIterator = (reader) => ({ next: () => reader.read(), return: () => reader.cancel() });
+
+/** Returns an iterator of `parts`, which `signal` closes even during a read, because that may never finish. */
+function closeAtAbort(parts, signal) {
+  if (parts.pipe) signal.addEventListener("abort", () => parts.destroy?.());
+  const source = parts.getReader ? readerIterator(parts.getReader()) : (parts[Symbol.asyncIterator]?.() ?? parts);
+  // A generator can be closed only at a `yield`, and its `finally` blocks need the handler's context.
+  if (source[Symbol.toStringTag]?.endsWith("Generator")) return source;
+  let closed;
+  const iterator = {
+    next: () => source.next(),
+    async return() {
+      await (closed ??= Promise.resolve(source.return?.()));
+      return { done: true };
+    },
+    [Symbol.asyncIterator]: () => iterator,
+  };
+  signal.addEventListener("abort", () => iterator.return().catch(() => {}));
+  return iterator;
+}
+
 async function* throwReturnedError(parts) {
   const result = yield* parts;
   if (result instanceof ApplicationError) throw result;
@@ -105,10 +127,8 @@ export class PartSender {
       const message = "the handler streams its reply; request it as a stream";
       throw new ApplicationError("stream_required", message);
     }
-    // An iterator cannot destroy its stream during a read, which may never finish.
     const { signal } = (job.controller ??= new AbortController());
-    if (parts.pipe) signal.addEventListener("abort", () => parts.destroy?.());
-    for await (const part of throwReturnedError(parts)) {
+    for await (const part of throwReturnedError(closeAtAbort(parts, signal))) {
       if (job.isCancelled) break;
       this.#send(part);
       // A generator that never waits would otherwise delay its own parts.

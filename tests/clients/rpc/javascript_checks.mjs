@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { spawn } from "node:child_process";
-import { getEventListeners, on, once } from "node:events";
+import { EventEmitter, getEventListeners, on, once } from "node:events";
 import { createReadStream, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { tmpdir } from "node:os";
@@ -773,6 +773,39 @@ const checks = {
     await assert.rejects(stalled.next(), { code: "worker_lost" });
     await expectClosed();
     await worker.close();
+  },
+
+  async sourceThatWaitsForDataIsClosedWhenItsCallerLeaves(client, queue) {
+    let isClosed;
+    const sources = {
+      web() {
+        let isCancelled = false;
+        isClosed = () => isCancelled;
+        return new ReadableStream({ start: (source) => source.enqueue(1), cancel: () => (isCancelled = true) });
+      },
+      events() {
+        const emitter = new EventEmitter();
+        isClosed = () => !emitter.listenerCount("part");
+        const parts = on(emitter, "part");
+        emitter.emit("part", 1);
+        return parts;
+      },
+      async subscription() {
+        const subscription = await client.subscribe(`${queue}.news`);
+        isClosed = async () => !(await client.members(`${queue}.news`, LONG)).length;
+        await client.publish(`${queue}.news`, 1, LONG);
+        return subscription;
+      },
+    };
+    await client.serve(queue, (kind) => sources[kind]?.(), { concurrency: 1, abandonAfterMs: HOUR.timeoutMs });
+    for (const kind in sources) {
+      const parts = client.requestStream(queue, kind, HOUR);
+      await parts.next();
+      await parts.return();
+      // This needs the only slot.
+      assert.equal(await client.request(queue, "none", LONG), null);
+      while (!(await isClosed())) await sleep(5);
+    }
   },
 
   async labelThatWouldChangeIsRefusedOrHidden(client, queue, errors) {

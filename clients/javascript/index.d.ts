@@ -184,7 +184,10 @@ export type DurableWorkOptions = WorkOptions & { leaseMs?: number };
 /** `close` finishes the running jobs, and returns the others without spending a retry. */
 export type Worker = Service;
 
-/** Collects writes for one commit. Its methods copy their arguments, and do no I/O. */
+/**
+ * Collects writes for one commit. Its methods copy their arguments, and do no I/O.
+ * A second write of the same key or timer throws a `TypeError`.
+ */
 export class Transaction {
   /** Each has the name of its method in `op`, and the arguments and options under their names. */
   readonly writes: readonly (Fields & { op: string })[];

@@ -9,6 +9,7 @@ import { randomId } from "./platform.js";
 
 const PUSH_OPTIONS = { partition: STRING, key: STRING, ttlMs: DURATION };
 const TIMER_OPTIONS = { ...PUSH_OPTIONS, delayMs: DURATION };
+const KV_WRITES = ["put", "putIfAbsent", "delete", "incr"];
 // With this many, a job rarely waits for a failing one. A partition for each job would slow every failover.
 const HASHED_PARTITIONS = 16_384;
 const CRC32_POLYNOMIAL = 0xedb88320;
@@ -85,9 +86,18 @@ export async function commit(http, writes, acks, { history = {}, ...options }) {
   throw new QueenError("outcome_unknown", `a response was lost, and the resend failed with ${result.reason}`);
 }
 
+/** Describes the key or timer that is written, if there is one. Only the same one has the same text. */
+function targetOf({ op, namespace, queue, key, operation }) {
+  const describe = (kind, name, owner) => `${kind} ${JSON.stringify(name)} of ${JSON.stringify(owner)}`;
+  if (op === "schedule" || op === "cancelTimer") return describe("timer", key, queue);
+  if (namespace !== undefined) return describe("key", key, namespace);
+  return KV_WRITES.includes(operation?.op) ? describe("key", operation.key, operation.ns) : null;
+}
+
 export class Transaction {
   /** A worker freezes those of a job when its handler ends. */
   writes = [];
+  #targets = new Set();
 
   push(queue, payload, options) {
     this.#add("push", { queue }, { payload, ...pushOptions(options) });
@@ -126,7 +136,14 @@ export class Transaction {
   #add(op, names, fields) {
     if (Object.isFrozen(this.writes)) throw new QueenError("closed", "write to a job before its handler returns");
     checkNames(names);
-    this.writes.push(JSON.parse(toJson({ op, ...names, ...fields })));
+    const write = JSON.parse(toJson({ op, ...names, ...fields }));
+    const target = targetOf(write);
+    // The set is only a filter, because the application can remove writes from the array.
+    if (this.#targets.has(target) && this.writes.some((other) => targetOf(other) === target)) {
+      throw new TypeError(`the ${target} is written twice; write only its final state`);
+    }
+    if (target) this.#targets.add(target);
+    this.writes.push(write);
   }
 }
 

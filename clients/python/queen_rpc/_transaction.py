@@ -16,14 +16,16 @@ HASHED_PARTITIONS = 16_384
 
 
 class Transaction:
-    """Writes that `Client.commit` applies together or not at all. Each key or timer may be written once.
+    """Writes that `Client.commit` applies together or not at all.
 
     The methods have the arguments of the client's, and send nothing. Each appends a dictionary to
     `writes`, with its name under "op" and a JSON copy of its arguments.
+    A second write of the same key or timer raises ValueError.
     """
 
     def __init__(self) -> None:
         self.writes: list[dict[str, Any]] = []
+        self._targets = set()
         self._is_closed = False
 
     def push(
@@ -81,7 +83,24 @@ class Transaction:
         check_names(**{name: write[name] for name in ("queue", "partition", "namespace", "key") if name in write})
         if write.get("ttl") == inf:
             del write["ttl"]
-        self.writes.append(decode(encode(write)))
+        write = decode(encode(write))
+        if target := target_of(write):
+            # The set is only a filter, because the application can remove writes from the list.
+            if target in self._targets and target in map(target_of, self.writes):
+                raise ValueError("the {} {!r} of {!r} is written twice; write only its final state".format(*target))
+            self._targets.add(target)
+        self.writes.append(write)
+
+
+def target_of(write):
+    """Returns the kind, the key, and the namespace or queue of the key or timer that is written, or None."""
+    match write:
+        case {"op": "schedule" | "cancel_timer"}:
+            return "timer", write["key"], write["queue"]
+        case {"namespace": namespace}:
+            return "key", write["key"], namespace
+        case {"operation": {"op": "put" | "putIfAbsent" | "delete" | "incr", "ns": namespace, "key": key}}:
+            return "key", key, namespace
 
 
 @dataclass(eq=False)

@@ -75,6 +75,23 @@ def test_queue_options_apply_and_errors_have_codes(client, name):
         client.kv.put(name, "key", "x" * 60_000, ttl=3600)
 
 
+def test_second_write_of_a_key_or_timer_is_rejected_at_the_call(client):
+    writes, operation = Writes(), {"ns": "a", "key": "b"}
+    keys = [writes.put("a", "b", 1, ttl=1), writes.put_if_absent("a", "b", 1, ttl=1), writes.delete("a", "b")]
+    keys += [writes.once("a", "b", ttl=1)]
+    keys += [writes.kv({"op": op, **operation}) for op in ("put", "putIfAbsent", "delete", "incr")]
+    timers = [writes.schedule("a", 1, key="b", delay=1), writes.cancel_timer("a", "b")]
+    for kind, same in ("key", keys), ("timer", timers):
+        for first in same:
+            for second in same:
+                with pytest.raises(RemoteError, match=f"^invalid: .*the {kind} .*b.* of .*a.* is written twice"):
+                    client.build_job(None, first + second)
+
+    others = writes.kv({"op": "get", **operation}).kv({"op": "check", **operation}).delete("b", "a").delete("a", "c")
+    others = others.cancel_timer("b", "a").push("a", 1, key="b")
+    assert len(client.build_job(None, keys[0] + timers[0] + others)["writes"]) == 8
+
+
 def test_name_of_a_wrong_type_is_rejected_at_the_call(client, proxy):
     def job_with(writes):
         return client.build_job(None, writes, key="key")

@@ -212,6 +212,11 @@ export class Service extends Consumer {
     const idle = this.stop().then(() => waitWhile(() => this.jobs().length));
     await within(timeoutMs, idle);
     this.#isClosed = true;
+    const unfinished = this.jobs().filter((job) => !job.isCancelled).length;
+    if (unfinished) {
+      const text = `close timed out; cancelled calls and streams: ${unfinished}; raise the timeoutMs of run or close`;
+      this.connection.report(new QueenError("closed", `"${this.fields.queue}": ${text}`));
+    }
     for (const job of this.jobs()) this.cancel(job, closedError());
     for (const job of this.jobs()) this.#finish(job);
     await this.connection.flush();

@@ -315,9 +315,10 @@ class Client(DurableQueues):
             if not (after := page["next"]):
                 return members
 
-    async def run(self) -> None:
+    async def run(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
         """Waits until SIGTERM or SIGINT, or until the client is closed, and returns once it has closed.
 
+        Handlers that remain `timeout` seconds after the signal are cancelled, which is logged.
         While it closes, SIGTERM is ignored, and SIGINT ends the process at once. A signal that is
         repeated within 0.5 s counts once. The previous signal handlers are restored afterwards.
         Outside the main thread, signals arrive only while a client also runs in the main thread.
@@ -325,6 +326,7 @@ class Client(DurableQueues):
         If a broker rejects a token that is not from a function or file, this closes the client and
         raises that QueenError.
         """
+        timeout = clamp(timeout)  # A wrong type must not fail only at the signal.
         loop = asyncio.get_running_loop()
         connection = self._connections.get(loop) or self._connection()
         with stop_signals.calling(lambda: loop.call_soon_threadsafe(connection.should_close.set)):
@@ -333,7 +335,7 @@ class Client(DurableQueues):
                 await connection.should_close.wait()
             finally:
                 connection.runs -= 1
-            await (asyncio.shield(connection.closing) if connection.closing else self.close())
+            await (asyncio.shield(connection.closing) if connection.closing else self.close(timeout))
         if connection.run_error:
             raise connection.run_error
 

@@ -38,6 +38,7 @@ SLOTS_MAX = 65_536
 # An *outcome* is the type, name and body of a frame.
 NO_RESULT = FAILURE, b"", EMPTY_BODY
 END_OF_STREAM = END, b"", EMPTY_BODY
+CLOSE_TIMED_OUT = "%r: close timed out; cancelled calls and streams: %d; raise the timeout of run or close"
 
 
 def describe(error):
@@ -309,6 +310,8 @@ class Service(SessionConsumer):
     async def _finish(self):
         await self._wait_while(lambda: self._leaving or self._running or self._waiting)
         self._concurrency = 0
+        if unfinished := sum(not request.cancelled for request in [*self._waiting, *self._running]):
+            log.warning(CLOSE_TIMED_OUT, self._fields["queue"], unfinished)
         for request in [*self._waiting, *self._running]:
             self._cancel(request)
         for request in list(self._running):

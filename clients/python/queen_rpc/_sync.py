@@ -173,11 +173,11 @@ class SyncClient:
         """See `Client.watch_members`."""
         return SyncMemberWatch(self, name, self._loop.run(self._client.watch_members(name)))
 
-    def run(self) -> None:
+    def run(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
         """See `Client.run`."""
         with stop_signals.handled():
             try:
-                self._loop.run(self._client.run())
+                self._loop.run(self._client.run(timeout))
             except QueenError as error:
                 if error.code != "closed":
                     self.close()

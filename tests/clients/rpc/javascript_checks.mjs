@@ -919,7 +919,7 @@ const checks = {
     assert.equal(await client.request(queue, 1, { timeoutMs: null }), 1);
   },
 
-  async closeWaitsForHandlersUntilItsLimit(client, queue) {
+  async closeWaitsForHandlersUntilItsLimit(client, queue, errors) {
     let onStart;
     const started = new Promise((resolve) => (onStart = resolve));
     const waitForAbort = (_, { signal }) => {
@@ -931,6 +931,7 @@ const checks = {
     const signal = await started;
     await service.close({ timeoutMs: 50 });
     assert.equal(signal.reason.code, "closed");
+    assert.match(errors.join(), /close timed out; cancelled calls and streams: 1;/);
     await failed;
   },
 

@@ -221,6 +221,45 @@ def test_run_returns_when_the_client_is_closed(client):
     client.run()
 
 
+STREAMING_WORKER = """
+import asyncio, signal, sys
+from queen_rpc import Client, SyncClient
+
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+
+async def count(_):
+    yield 1
+    await asyncio.sleep(3600)
+
+async def main():
+    client = Client()
+    await client.serve("q", count, concurrency=1)
+    await client.run(timeout=0.01)
+
+if sys.argv[1] == "async":
+    asyncio.run(main())
+else:
+    client = SyncClient()
+    client.serve("q", count, concurrency=1)
+    client.run(timeout=0.01)
+"""
+
+
+@pytest.mark.parametrize("kind", ["async", "sync"])
+def test_run_logs_the_streams_that_it_cuts_at_its_timeout(client, queen_url, kind):
+    command = [sys.executable, "-c", STREAMING_WORKER, kind]
+    with subprocess.Popen(command, env=environment(queen_url), stderr=subprocess.PIPE, text=True) as worker:
+        try:
+            eventually(lambda: client.members("q", LONG) or worker.poll() is not None)
+            parts = client.request_stream("q", None, 10 * LONG)
+            assert next(parts) == 1
+            eventually(lambda: worker.terminate() or worker.poll() is not None)  # `run` may not have started.
+            assert "'q': close timed out; cancelled calls and streams: 1;" in worker.stderr.read()
+            assert (worker.returncode, code_of(next, parts)) == (0, "worker_lost")
+        finally:
+            worker.kill()
+
+
 def test_environment_applies_only_without_a_url(monkeypatch):
     def settings(*urls, **options):
         it = SyncClient(*urls, **options)._client._settings

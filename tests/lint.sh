@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks the formatting of the Python and JavaScript files and lints them, with Ruff and Biome.
-# Also compiles the TypeScript declarations, and checks new files with mypy, tsc and ShellCheck.
+# Also checks the types that the libraries declare, and checks new files with mypy, tsc and ShellCheck.
 # With --fix, it first corrects what Ruff and Biome can. Installs ShellCheck with apt-get, and the other tools under target/.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -26,4 +26,6 @@ ruff check
 ruff format --check
 biome check --error-on-warnings
 tsc --noEmit --strict --target es2022 --module preserve tests/clients/queues/types.ts
+MYPYPATH=clients/python mypy --strict --python-version 3.10 --follow-imports silent --cache-dir "$tools/mypy_cache" \
+  tests/clients/queues/signatures.py
 check_new_files "$tools"

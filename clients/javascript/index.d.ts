@@ -245,12 +245,95 @@ export interface EphemeralQueues {
   work<T = unknown>(queue: string, handler: (job: EphemeralJob<T>) => unknown, options: WorkOptions): Promise<Worker>;
 }
 
+/** See "Errors" in docs/reference/calls.md and docs/reference/http-api.md. A newer broker may have further codes. */
+export type ErrorCode =
+  // Of the library.
+  | "cancelled"
+  | "closed"
+  | "gap"
+  | "handler_error"
+  | "invalid_reply"
+  | "outcome_unknown"
+  | "timeout"
+  | "unavailable"
+  // Of a transaction that is rolled back.
+  | "duplicate"
+  | "kv_precondition"
+  | "rejected_ack"
+  // Of the broker.
+  | "bad_request"
+  | "bad_tenant"
+  | "body_too_large"
+  | "broker_unreachable"
+  | "call_dropped"
+  | "connection_not_found"
+  | "durable_failed"
+  | "durable_unavailable"
+  | "ephemeral_bad_request"
+  | "ephemeral_configure_failed"
+  | "ephemeral_delete_failed"
+  | "ephemeral_disabled"
+  | "ephemeral_forward_failed"
+  | "ephemeral_queue_not_found"
+  | "ephemeral_quota_exceeded"
+  | "ephemeral_unavailable"
+  | "feature_gated"
+  | "forbidden"
+  | "group_expires_too_small"
+  | "group_quota_exceeded"
+  | "header_too_large"
+  | "host_not_allowed"
+  | "kv_bad_request"
+  | "kv_disabled"
+  | "kv_quota_exceeded"
+  | "locks_bad_request"
+  | "message_damaged"
+  | "method_not_allowed"
+  | "method_not_implemented"
+  | "name_too_long"
+  | "no_responders"
+  | "no_such_route"
+  | "not_found"
+  | "origin_not_allowed"
+  | "overloaded"
+  | "owner_moved"
+  | "payload_too_large"
+  | "policy_not_found"
+  | "policy_quota_exceeded"
+  | "pop_maintenance"
+  | "query_conflict"
+  | "query_quota_exceeded"
+  | "queue_expires_too_small"
+  | "queue_full"
+  | "rate_limited"
+  | "recipients_unknown"
+  | "reply_dropped"
+  | "request_timeout"
+  | "reset_incomplete"
+  | "result_too_large"
+  | "scope_denied"
+  | "service_overloaded"
+  | "state_too_large"
+  | "timer_horizon_exceeded"
+  | "timers_bad_request"
+  | "timers_disabled"
+  | "timers_quota_exceeded"
+  | "tls_required"
+  | "too_many_connections"
+  | "ttl_conflict"
+  | "ttl_negative"
+  | "ttl_not_integer"
+  | "ttl_too_large"
+  | "unauthorized"
+  | "unknown_option"
+  | "unsupported_media_type"
+  | "unsupported_version"
+  | "user_limit_exceeded"
+  | "worker_lost"
+  | "wrong_encryption_key";
+
 export class QueenError extends Error {
-  /**
-   * `handler_error`, `invalid_reply`, `timeout`, `outcome_unknown`, `unavailable`, `closed`, `gap`,
-   * `cancelled`, or a broker's code such as `no_responders`, `worker_lost` or `user_limit_exceeded`.
-   */
-  readonly code: string;
+  readonly code: ErrorCode;
   /** The HTTP status of a broker error. */
   readonly status?: number;
   /** The `code` of the handler's `ApplicationError`, or `invalid_payload` if the worker cannot decode the request. */

@@ -18,11 +18,13 @@ from urllib.parse import urlsplit
 
 from ._calls import BroadcastRequest, Call, MembersPage, Publish, request_body
 from ._connection import Connection
-from ._handler import check_concurrency
+from ._error_codes import ErrorCode
+from ._handler import check_concurrency, requires_concurrency
 from ._members import CLOSE_TIMEOUT_S, Message, Subscription
 from ._presence import Member, MemberEvent, MemberWatch, member_of
 from ._protocol import (
     BROADCAST,
+    LIBRARY,
     PART,
     WAIT,
     ApplicationError,
@@ -45,6 +47,7 @@ __all__ = [
     "ApplicationError",
     "Client",
     "EphemeralJob",
+    "ErrorCode",
     "GapError",
     "Job",
     "Listener",
@@ -64,7 +67,10 @@ __all__ = [
     "SyncSubscription",
     "Transaction",
     "Worker",
+    "__version__",
 ]
+
+__version__: str = LIBRARY["libraryVersion"]
 
 
 class Reply(NamedTuple):
@@ -233,12 +239,13 @@ class Client(DurableQueues):
         """Sends a message to all subscribers, and returns when the broker has accepted it."""
         return self._execute(Publish(topic, payload, timeout, ttl))
 
+    @requires_concurrency
     async def serve(
         self,
         service: str,
         handler: Callable[..., Any],
         *,
-        concurrency: int | None = None,
+        concurrency: int,
         broadcast: bool = False,
         label: Any = None,
         blocking: bool = False,

@@ -6,9 +6,11 @@ import sys
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
-from typing import get_args, get_type_hints
+from typing import TypeVar, get_args, get_type_hints
 
 from ._protocol import JSON, ApplicationError, decode, decode_headers, log
+
+Method = TypeVar("Method")
 
 PROBLEMS_MAX = 5
 
@@ -19,6 +21,12 @@ if sys.version_info >= (3, 14):
     signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 else:
     signature = inspect.signature
+
+
+def requires_concurrency(method: Method) -> Method:
+    """Lets a call without `concurrency` reach `check_concurrency`. Type checkers still require it."""
+    method.__kwdefaults__["concurrency"] = None
+    return method
 
 
 def check_concurrency(concurrency):

@@ -235,6 +235,12 @@ class Subscription(SessionConsumer):
         """Stops receiving. Iteration still yields the messages that have been received."""
         await asyncio.shield(self._stop(monotonic() + clamp(timeout)))
 
+    async def __aenter__(self) -> "Subscription":
+        return self
+
+    async def __aexit__(self, *_exception) -> None:
+        await self.close()
+
     def _take(self):
         """A message that cannot be decoded counts as a gap."""
         if (item := self._received.popleft()) is MISSING:

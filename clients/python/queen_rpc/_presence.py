@@ -65,6 +65,12 @@ class MemberWatch:
         """Stops watching."""
         await self._changes.close()
 
+    async def __aenter__(self) -> "MemberWatch":
+        return self
+
+    async def __aexit__(self, *_exception) -> None:
+        await self.close()
+
     async def _list(self):
         await self._backoff.wait()
         members = await self._client.members(self._name)

@@ -19,6 +19,8 @@ from uuid import UUID
 import orjson
 from orjson import dumps
 
+from ._error_codes import ErrorCode
+
 VERSION = 2
 LIBRARY = {"library": "queen-python", "libraryVersion": "0.7.5"}
 # Type, flags, length of the name, id, member, value, and lengths of the headers and the payload.
@@ -49,6 +51,14 @@ class QueenError(Exception):
     `permanent` is true for a "queue_full" that waiting cannot end, because the push can never fit.
     """
 
+    code: ErrorCode
+    message: str
+    status: int | None
+    handler_code: str | None
+    data: Any
+    missing: int | None
+    permanent: bool
+
     def __init__(
         self,
         code: str,
@@ -72,6 +82,10 @@ class GapError(QueenError):
 
 class ApplicationError(Exception):
     """An expected failure that a handler raises or returns. It is not logged. `data` is JSON."""
+
+    code: str
+    message: str
+    data: Any
 
     def __init__(self, code: str, message: str, data: Any = None):
         super().__init__(code, message, data)

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Literal
 from urllib.parse import quote
 
+from ._handler import requires_concurrency
 from ._http import API, TIMEOUT_S, Request, check_names, milliseconds, present, segment
 from ._protocol import QueenError
 from ._transaction import Commit, EphemeralJob, Job, Transaction, push_item, put_operation, schedule_operation
@@ -83,12 +84,13 @@ class DurableQueues(Routes):
         commit = Commit(transaction.writes)
         return commit.is_applied(await self._connection().http.send(commit, timeout))
 
+    @requires_concurrency
     async def work(
         self,
         queue: str,
         handler: Callable[[Job], Any],
         *,
-        concurrency: int | None = None,
+        concurrency: int,
         group: str | None = None,
         lease: float = 30.0,
         timeout: float | None = None,
@@ -246,12 +248,13 @@ class EphemeralQueues(Routes):
         route = f"ephemeral/queues/{segment(queue)}/depth"
         return await self._send("GET", route, timeout, query={"group": group}, is_idempotent=True)
 
+    @requires_concurrency
     async def work(
         self,
         queue: str,
         handler: Callable[[EphemeralJob], Any],
         *,
-        concurrency: int | None = None,
+        concurrency: int,
         group: str | None = None,
         timeout: float | None = None,
         blocking: bool = False,

@@ -5,16 +5,19 @@ import asyncio
 import os
 import threading
 import time
-from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from functools import wraps
 from importlib import import_module
 from inspect import isasyncgenfunction, iscoroutinefunction
 from math import inf
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from ssl import SSLContext
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 import queen_rpc
 
 from ._calls import TIMEOUT_S, effective_timeout
+from ._handler import requires_concurrency
+from ._http import TIMEOUT_S as HTTP_TIMEOUT_S
 from ._inbox import RETURNED_GAP, Inbox
 from ._loop_thread import FORKED, LoopThread
 from ._members import CLOSE_TIMEOUT_S
@@ -27,6 +30,8 @@ from ._timers import BACKOFF_MAX_S
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
+Item = TypeVar("Item")
+AnyFeed = TypeVar("AnyFeed", bound="Feed[Any]")
 
 open_clients = set()
 # Collecting an inherited event loop would change the parent's, because they share a selector.
@@ -81,8 +86,28 @@ class SyncClient:
     A method with a timeout returns within 0.1 s of it, even if that thread is blocked.
     """
 
-    def __init__(self, urls: str | Sequence[str] | None = None, **options: Any):
-        self._client = queen_rpc.Client(urls, **options)
+    def __init__(
+        self,
+        urls: str | Sequence[str] | None = None,
+        *,
+        token: str | Callable[[], str | Awaitable[str]] | None = None,
+        tenant: str | None = None,
+        name: str | None = None,
+        tls: SSLContext | None = None,
+        shuffle_urls: bool = True,
+        on_connected: Callable[[str], Any] | None = None,
+        on_disconnected: Callable[[str], Any] | None = None,
+    ):
+        self._client = queen_rpc.Client(
+            urls,
+            token=token,
+            tenant=tenant,
+            name=name,
+            tls=tls,
+            shuffle_urls=shuffle_urls,
+            on_connected=on_connected,
+            on_disconnected=on_disconnected,
+        )
         self._loop = LoopThread()
         self._listeners = set()
         self._feeds = set()  # The subscriptions and watches that the application reads.
@@ -98,38 +123,62 @@ class SyncClient:
     http = blocking(DurableQueues.http)
     work = blocking_work(DurableQueues.work)
 
-    def push_many(self, queue: str, messages: Iterable[Object], **options: Any) -> list[Object]:
+    def push_many(self, queue: str, messages: Iterable[Object], *, timeout: float = HTTP_TIMEOUT_S) -> list[Object]:
         """See `Client.push_many`. Iterates in the calling thread, because that may block or use a database."""
-        return blocking(DurableQueues.push_many)(self, queue, list(messages), **options)
+        return blocking(DurableQueues.push_many)(self, queue, list(messages), timeout=timeout)
 
     def set_token(self, token: str) -> None:
         """See `Client.set_token`."""
         self._client.set_token(token)
 
-    def request(self, service: str, payload: Any, timeout: float | None = None, **options: Any) -> Any:
+    def request(
+        self,
+        service: str,
+        payload: Any,
+        timeout: float | None = None,
+        *,
+        headers: Mapping[str, str] | None = None,
+        wait_for_responder: bool = False,
+    ) -> Any:
         """See `Client.request`."""
-        reply = self._client.request(service, payload, timeout, **options)
+        reply = self._client.request(service, payload, timeout, headers=headers, wait_for_responder=wait_for_responder)
         return self._loop.run(reply, effective_timeout(timeout, TIMEOUT_S))
 
     def request_with_headers(
-        self, service: str, payload: Any, timeout: float | None = None, **options: Any
+        self,
+        service: str,
+        payload: Any,
+        timeout: float | None = None,
+        *,
+        headers: Mapping[str, str] | None = None,
+        wait_for_responder: bool = False,
     ) -> "queen_rpc.Reply":
         """See `Client.request_with_headers`."""
-        reply = self._client.request_with_headers(service, payload, timeout, **options)
+        reply = self._client.request_with_headers(
+            service, payload, timeout, headers=headers, wait_for_responder=wait_for_responder
+        )
         return self._loop.run(reply, effective_timeout(timeout, TIMEOUT_S))
 
     def request_stream(
-        self, service: str, payload: Any, timeout: float | None = None, **options: Any
+        self,
+        service: str,
+        payload: Any,
+        timeout: float | None = None,
+        *,
+        headers: Mapping[str, str] | None = None,
+        wait_for_responder: bool = False,
     ) -> Generator[Any, None, None]:
         """See `Client.request_stream`."""
-        parts = self._client.request_stream(service, payload, timeout, **options)
+        parts = self._client.request_stream(
+            service, payload, timeout, headers=headers, wait_for_responder=wait_for_responder
+        )
         return self._loop.iterate(parts, lambda: effective_timeout(timeout, STREAM_TIMEOUT_S))
 
     def request_many(
-        self, service: str, payload: Any, timeout: float | None = None, **options: Any
+        self, service: str, payload: Any, timeout: float | None = None, *, headers: Mapping[str, str] | None = None
     ) -> Generator[Any, None, None]:
         """See `Client.request_many`."""
-        replies = self._client.request_many(service, payload, timeout, **options)
+        replies = self._client.request_many(service, payload, timeout, headers=headers)
         return self._loop.iterate(replies, lambda: effective_timeout(timeout, TIMEOUT_S))
 
     def publish(self, topic: str, payload: Any, ttl: float = 60, timeout: float = 5) -> None:
@@ -140,18 +189,37 @@ class SyncClient:
         """See `Client.members`."""
         return self._loop.run(self._client.members(name, timeout), timeout)
 
+    @requires_concurrency
     def serve(
-        self, service: str, handler: Callable[..., Any], *, concurrency: int | None = None, **options: Any
+        self,
+        service: str,
+        handler: Callable[..., Any],
+        *,
+        concurrency: int,
+        broadcast: bool = False,
+        label: Any = None,
+        blocking: bool | None = None,
+        abandon_after: float = 60,
     ) -> "SyncService":
-        """See `Client.serve`; `concurrency` is required. A plain function runs in a thread, so it may block."""
-        is_async = iscoroutinefunction(handler) or isasyncgenfunction(handler)
-        options.setdefault("blocking", not is_async)
-        worker = self._loop.run(self._client.serve(service, handler, concurrency=concurrency, **options))
-        return SyncService(self._loop, worker)
+        """See `Client.serve`. By default, a plain function runs in a thread, so it may block."""
+        if blocking is None:
+            blocking = not (iscoroutinefunction(handler) or isasyncgenfunction(handler))
+        starting = self._client.serve(
+            service,
+            handler,
+            concurrency=concurrency,
+            broadcast=broadcast,
+            label=label,
+            blocking=blocking,
+            abandon_after=abandon_after,
+        )
+        return SyncService(self._loop, self._loop.run(starting))
 
-    def subscribe(self, topic: str, *, on_gap: Callable[[], Any] | None = None, **options: Any) -> "SyncSubscription":
-        """See `Client.subscribe`. `on_gap` runs in the thread that iterates."""
-        subscription = self._loop.run(self._client.subscribe(topic, **options))
+    def subscribe(
+        self, topic: str, *, label: Any = None, on_gap: Callable[[], Any] | None = None, with_subject: bool = False
+    ) -> "SyncSubscription":
+        """See `Client.subscribe`. `on_gap` runs in the thread that iterates, and again if it has raised."""
+        subscription = self._loop.run(self._client.subscribe(topic, label=label, with_subject=with_subject))
         return SyncSubscription(self, topic, subscription, on_gap)
 
     def listen(
@@ -160,14 +228,15 @@ class SyncClient:
         on_message: Callable[[Any], Any],
         *,
         on_gap: Callable[[], Any],
-        **options: Any,
+        label: Any = None,
+        with_subject: bool = False,
     ) -> "Listener":
         """Subscribes, and calls `on_message(payload)` and `on_gap()` in order, in a new thread.
 
         It continues in every forked process, after a gap. An exception in a callback is logged, and
         one in `on_message` counts as a gap. The options are those of `subscribe`.
         """
-        return Listener(self, topic, on_message, on_gap, options)
+        return Listener(self, topic, on_message, on_gap, {"label": label, "with_subject": with_subject})
 
     def watch_members(self, name: str) -> "SyncMemberWatch":
         """See `Client.watch_members`."""
@@ -259,11 +328,20 @@ class SyncEphemeralQueues(SyncRoutes):
     depth = blocking(EphemeralQueues.depth)
     work = blocking_work(EphemeralQueues.work)
 
-    def push_many(self, queue: str, payloads: Iterable[Any], **options: Any) -> Object:
-        return blocking(EphemeralQueues.push_many)(self, queue, list(payloads), **options)
+    def push_many(
+        self,
+        queue: str,
+        payloads: Iterable[Any],
+        *,
+        partition: str | None = None,
+        ttl: float | None = None,
+        timeout: float = HTTP_TIMEOUT_S,
+    ) -> Object:
+        push_many = blocking(EphemeralQueues.push_many)
+        return push_many(self, queue, list(payloads), partition=partition, ttl=ttl, timeout=timeout)
 
 
-class Feed:
+class Feed(Generic[Item]):
     """An iterator that ends when it or its client is closed, which any thread may do."""
 
     def __init__(self, client, name, source, on_gap=None):
@@ -275,10 +353,10 @@ class Feed:
         self._inbox = Inbox(self._loop, name, source)
         self._feeds.add(self)
 
-    def __iter__(self):
+    def __iter__(self: AnyFeed) -> AnyFeed:
         return self
 
-    def next(self, timeout: float | None = None) -> Any:
+    def next(self, timeout: float | None = None) -> Item:
         """Returns the next item. Raises TimeoutError if none arrives within `timeout` seconds."""
         deadline = inf if timeout is None else time.monotonic() + timeout
         items = self._inbox.items
@@ -318,18 +396,18 @@ class Feed:
         self._feeds.discard(self)
         self._loop.run_close(self._source.close(), CLOSE_TIMEOUT_S)
 
-    def __enter__(self):
+    def __enter__(self: AnyFeed) -> AnyFeed:
         return self
 
     def __exit__(self, *_exception) -> None:
         self.close()
 
 
-class SyncSubscription(Feed):
+class SyncSubscription(Feed[Any]):
     """An iterator over published payloads. See `Subscription`."""
 
 
-class SyncMemberWatch(Feed):
+class SyncMemberWatch(Feed[MemberEvent]):
     """An iterator over the member events of a service or topic. See `MemberWatch`."""
 
     def __init__(self, client, name, watch):

@@ -1,6 +1,7 @@
 // tests/lint.sh compiles this against the declarations of the JavaScript library. It is not run.
 
-import { Client, type EphemeralJob, Job, PermanentError, Transaction } from "../../../clients/javascript/index.js";
+import type { EphemeralJob, ErrorCode, QueenError } from "../../../clients/javascript/index.js";
+import { Client, Job, PermanentError, Transaction } from "../../../clients/javascript/index.js";
 
 type Order = { total: number };
 
@@ -34,3 +35,9 @@ await client.kv.put("orders", "ada", 1, {});
 await client.ephemeral.work("clicks", pay, { concurrency: 1 });
 // @ts-expect-error: The payload is not an order.
 await pay(new Job("text"));
+
+declare const error: QueenError;
+error.code satisfies ErrorCode;
+(error.code === "no_responders") satisfies boolean;
+// @ts-expect-error: There is no such code.
+(error.code === "no_responder") satisfies boolean;

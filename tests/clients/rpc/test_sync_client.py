@@ -1,11 +1,13 @@
 """Tests SyncClient, with the fixtures of docs/guides/testing.md."""
 
+import asyncio
 import gc
 import linecache
 import multiprocessing
 import os
 import queue
 import random
+import re
 import runpy
 import signal
 import subprocess
@@ -15,9 +17,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
+from inspect import getmembers, ismethod, signature
 from pathlib import Path
+from typing import get_args
 
 import pytest
+import queen_rpc
 from queen_rpc import ApplicationError, Client, GapError, QueenError, SyncClient
 
 ROOT = Path(__file__).parents[3]
@@ -44,6 +49,49 @@ def test_has_every_operation_of_client(client):
     other = Client()
     for blocking, asynchronous in (client, other), (client.kv, other.kv), (client.ephemeral, other.ephemeral):
         assert {name for name in dir(asynchronous) if not name.startswith("_")} <= set(dir(blocking))
+
+
+def test_methods_have_the_parameters_of_client(client):
+    def parameters(method):
+        return [
+            it.replace(annotation=it.empty) for it in signature(method).parameters.values() if it.name != "blocking"
+        ]
+
+    other = Client()
+    assert parameters(SyncClient) == parameters(Client)
+    for blocking, asynchronous in (client, other), (client.kv, other.kv), (client.ephemeral, other.ephemeral):
+        for name, method in getmembers(asynchronous, ismethod):
+            assert name.startswith("_") or parameters(getattr(blocking, name)) == parameters(method), name
+
+
+def test_both_libraries_declare_the_documented_error_codes():
+    def table(page, heading, column):
+        section = (ROOT / "docs" / page).read_text().split(f"\n## {heading}\n")[1].split("\n#")[0]
+        rows = [line.split("|") for line in section.splitlines() if line.startswith("|")]
+        return {code for row in rows[2:] for code in re.findall(r"`(\w+)`", row[column])}
+
+    declaration = re.search(r"type ErrorCode =([^;]*);", (ROOT / "clients/javascript/index.d.ts").read_text())[1]
+    assert tuple(re.findall(r'"(\w+)"', declaration)) == get_args(queen_rpc.ErrorCode)
+    documented = table("reference/calls.md", "Errors", 1) | table("reference/http-api.md", "Errors", 2)
+    documented |= table("guides/transactions.md", "Rollbacks", 1)
+    assert documented - set(get_args(queen_rpc.ErrorCode)) == {"invalid_payload"}  # It is a handler's code.
+
+
+def test_version_is_that_of_the_package():
+    assert f'\nversion = "{queen_rpc.__version__}"\n' in (ROOT / "clients/python/pyproject.toml").read_text()
+
+
+def test_subscriptions_and_watches_are_context_managers(client, queen_url):
+    async def main():
+        async with Client(queen_url) as other:
+            async with await other.subscribe("news") as news, await other.watch_members("news") as watch:
+                assert len((await anext(watch)).members) == 1
+            assert [item for feed in (news, watch) async for item in feed] == []
+
+    asyncio.run(main())
+    with client.subscribe("news") as news, client.watch_members("news") as watch:
+        pass
+    assert [*news, *watch] == []
 
 
 def test_serve_requires_concurrency(client):

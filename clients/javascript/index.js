@@ -109,11 +109,14 @@ function onStopSignal(stop) {
   };
 }
 
+/** `trim` also removes a byte order mark, as PowerShell writes one. */
+const parseToken = (text) => text?.trim() || undefined;
+
 function defaultToken() {
   const path = platform.variable("QUEEN_TOKEN_FILE");
-  if (!path) return platform.variable("QUEEN_TOKEN");
+  if (!path) return parseToken(platform.variable("QUEEN_TOKEN"));
   function read() {
-    const token = readFileSync(path, "utf8").trim();
+    const token = parseToken(readFileSync(path, "utf8"));
     if (!token) throw new Error(`the token file "${path}" is empty`);
     return token;
   }

@@ -7,6 +7,7 @@ from time import monotonic
 from urllib.parse import quote, urlencode
 
 from ._protocol import QueenError, clamp, decode, encode
+from ._text import without_bom
 from ._timers import backoff_s, with_timeout
 
 API = "/api/v1"
@@ -55,6 +56,7 @@ def segment(name, argument="queue"):
 def result_of(request, response, content):
     """Returns the body of a response, or raises its error."""
     status = response.status
+    content = without_bom(content)
     code = message = None
     with suppress(KeyError, TypeError, ValueError):
         is_json = content and response.content_type == "application/json"

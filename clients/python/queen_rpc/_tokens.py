@@ -15,6 +15,7 @@ from time import time
 import orjson
 
 from ._protocol import QueenError, log
+from ._text import without_bom
 from ._timers import backoff_s, with_timeout
 
 FUNCTION_TIMEOUT_S = 10
@@ -24,18 +25,22 @@ UNKNOWN_LIFETIME_S = 60
 CHECK_INTERVAL_S = 1
 
 
+def parse_token(text):
+    return without_bom(text).decode().strip()
+
+
 def token_from_environment():
     """Returns a token, a function that reads one, or None."""
 
     def read():
-        if token := Path(path).read_text().strip():
+        if token := parse_token(Path(path).read_bytes()):
             return token
         raise ValueError(f"the token file {path!r} is empty")
 
     if path := os.getenv("QUEEN_TOKEN_FILE"):
         read()  # With a wrong path, `serve` would otherwise wait for ever.
         return read
-    return os.getenv("QUEEN_TOKEN") or None
+    return parse_token(os.fsencode(os.getenv("QUEEN_TOKEN", ""))) or None
 
 
 def lifetime_s(token):

@@ -33,7 +33,7 @@ const checks = {
       socket.write("HTTP/1.1 200 OK\r\n\r\n");
       pipeline(socket, connect(target.split(":")[1], "127.0.0.1"), socket, () => {});
     });
-    const tls = { ca: readFileSync(certificate), servername: "queen.test" };
+    const tls = { ca: `\ufeff${readFileSync(certificate)}`, servername: "queen.test" };
     for (const variable of [`ada:p%40ss@${await listen(proxy)}`, ""]) {
       process.env.all_proxy = variable;
       for (const target of [url, secureUrl]) {

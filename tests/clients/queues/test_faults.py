@@ -101,6 +101,12 @@ def test_requests_follow_the_session_to_another_broker(connect, broker, proxy, n
     assert proxy.count("/push") == 1
 
 
+@pytest.mark.parametrize(("content_type", "expected"), [("application/json", [1]), ("text/plain", "[1]")])
+def test_response_may_have_a_byte_order_mark(connect, content_type, expected):
+    with fixed_response("200 OK", content_type, "\ufeff[1]") as url:
+        assert connect(QUEEN_URL=url).http("GET", "/") == expected
+
+
 def test_web_page_is_not_taken_for_a_result(connect, broker, queue):
     with fixed_response("200 OK", "text/html", "<p>Maintenance</p>") as url:
         urls = f"{url},{broker.url}"

@@ -303,7 +303,7 @@ const checks = {
       process.env = env;
       const running = client.run();
       await assert.rejects(client.members("q", LONG), { code: "unauthorized" });
-      writeFileSync(path, "new\n");
+      writeFileSync(path, "\ufeffnew\r\n");
       while (!(await client.members("q", LONG).catch(() => null))) await sleep(5);
       assert.equal(sent("connect").at(-1).token, "new");
       await Promise.all([client.close(), running]);
@@ -347,6 +347,7 @@ const checks = {
       const variables = { QUEEN_URL: `http://127.0.0.1:1, ${address}`, QUEEN_TOKEN: "a", QUEEN_TENANT: "b" };
       for (const [overrides, parameters, expected] of [
         [{}, [], ["a", "b"]],
+        [{ QUEEN_TOKEN: "\ufeffa\r\n" }, [], ["a", "b"]],
         [{}, [{ token: () => "c" }], ["c", "b"]],
         [{}, [undefined, { tenant: "d" }], ["a", "d"]],
         [{ QUEEN_TOKEN: "", QUEEN_TENANT: "" }, [], [undefined, undefined]],

@@ -275,6 +275,14 @@ def test_environment_applies_only_without_a_url(monkeypatch):
     assert settings() == (["127.0.0.1:6632"], None, None)
 
 
+def test_token_may_have_a_byte_order_mark_and_a_line_break(monkeypatch, tmp_path):
+    monkeypatch.setenv("QUEEN_TOKEN", "\ufeffsecret\r\n")
+    assert Client()._settings.token == "secret"
+    (tmp_path / "token").write_text("\ufeffsecret\r\n", encoding="utf-8")
+    monkeypatch.setenv("QUEEN_TOKEN_FILE", str(tmp_path / "token"))
+    assert Client()._settings.get_token() == "secret"
+
+
 SECRET = "0123456789abcdef" * 2
 
 

@@ -159,7 +159,7 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
         loop {
             let response = client.call::<Value>(method, path, json!({"queue": queue, "to": to}));
             // A replay ends this way when its queue is full.
-            if let Err(CliError::Unavailable(cause)) = &response {
+            if let Err(CliError::Overloaded(cause) | CliError::Unavailable(cause)) = &response {
                 let listing = format!("dlq?limit=1&queue={}&to={to}", escape(&queue));
                 let left = json::at(&client.get::<Json>(&listing)?, "/total").to_string();
                 let done = summary(progress.position());

@@ -277,7 +277,8 @@ impl Client {
             400 | 413 => CliError::Usage,
             401 | 403 => CliError::Denied,
             404 => CliError::NotFound,
-            429 | 502..=504 => CliError::Unavailable,
+            429 => CliError::Overloaded,
+            502..=504 => CliError::Unavailable,
             _ => CliError::Failed,
         };
         Err(broker_error(kind, &self.read(&mut response)?, response.status()))

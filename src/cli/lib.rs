@@ -58,7 +58,10 @@ enum CliError {
     /// The broker responded with 401 or 403.
     #[error("{0}")]
     Denied(String),
-    /// The broker is unreachable or overloaded, or a reply timed out. A retry may succeed.
+    /// The broker responded with 429. A retry may succeed.
+    #[error("{0}")]
+    Overloaded(String),
+    /// The broker is unreachable or cannot serve the request now, or a reply timed out. A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
     #[error(transparent)]
@@ -112,7 +115,7 @@ pub fn main() {
         CliError::Usage(_) => 2,
         CliError::NotFound(_) => 3,
         CliError::Denied(_) => 4,
-        CliError::Unavailable(_) => 5,
+        CliError::Overloaded(_) | CliError::Unavailable(_) => 5,
     };
     output::warn(error);
     process::exit(code);

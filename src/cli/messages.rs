@@ -8,7 +8,7 @@ use std::iter::zip;
 use std::time::Duration;
 
 use queen_rpc::{Event, Payload};
-use rustix::event::PollFlags;
+use queen_types::limits::POP_PARTITIONS_MAX;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -87,7 +87,11 @@ impl Client {
         let path = if self.options.ephemeral {
             format!("ephemeral/pop?queue={queue}&group={group}&transient=true")
         } else {
-            format!("pop/queue/{queue}?consumerGroup={group}&subscriptionMode=all")
+            // Each message may be in a partition of its own.
+            let partitions = batch.min(POP_PARTITIONS_MAX as usize);
+            format!(
+                "pop/queue/{queue}?consumerGroup={group}&subscriptionMode=all&partitions={partitions}"
+            )
         };
         let path = format!(
             "{path}&batch={batch}&wait={}&timeout={}",

@@ -69,14 +69,25 @@ impl Signals {
     /// Waits until `file` is ready for `operation` or closed, and fails if a signal arrives first.
     /// A blocking read or write would resume after the signal.
     pub(super) fn wait_until_ready(&self, file: impl AsFd, operation: PollFlags) -> io::Result<()> {
-        let interval = Timespec { tv_sec: 0, tv_nsec: i64::from(POLL_INTERVAL_MS) * 1_000_000 };
-        loop {
-            match poll(&mut [PollFd::new(&file, operation)], Some(&interval)) {
-                Ok(0) | Err(Errno::INTR) => self.check()?,
-                Ok(_) => return Ok(()),
-                Err(error) => return Err(error.into()),
-            }
+        while !poll_once(&file, operation, Duration::from_millis(POLL_INTERVAL_MS.into()))? {
+            self.check()?;
         }
+        Ok(())
+    }
+}
+
+/// Returns whether `file` is ready for `operation` or closed, after waiting at most `timeout`. A
+/// signal can end the wait early.
+pub(super) fn poll_once(
+    file: impl AsFd,
+    operation: PollFlags,
+    timeout: Duration,
+) -> io::Result<bool> {
+    let timeout = Timespec::try_from(timeout).map_err(io::Error::other)?;
+    match poll(&mut [PollFd::new(&file, operation)], Some(&timeout)) {
+        Ok(0) | Err(Errno::INTR) => Ok(false),
+        Ok(_) => Ok(true),
+        Err(error) => Err(error.into()),
     }
 }
 

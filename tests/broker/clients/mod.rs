@@ -8,6 +8,7 @@ mod cli_bench;
 mod cli_kills;
 mod cli_operations;
 mod cli_options;
+mod cli_pop;
 mod cli_tokens;
 mod cli_versions;
 mod connections;

@@ -315,6 +315,9 @@ pub(super) struct ReplyArgs {
     #[arg(long, value_name = "URL", value_parser = http_url)]
     #[arg(conflicts_with_all = ["payload", "count"])]
     pub http: Option<Uri>,
+    /// With --http, read the data of each Server-Sent Event as JSON instead of as a string
+    #[arg(long, requires = "http", conflicts_with_all = ["payload", "count"])]
+    pub json_events: bool,
     /// Requests to accept at once [default: 1]; --http needs the number that its server can handle
     #[arg(long, value_name = "N", conflicts_with = "count")]
     pub slots: Option<NonZeroU16>,

@@ -10,6 +10,7 @@ use serde_json::value::RawValue;
 use tokio::sync::{mpsc, oneshot};
 
 use super::args::{ReplyArgs, RequestArgs};
+use super::bridge::EventData;
 use super::client::{Client, broker_error, register};
 use super::messages::{Message, field};
 use super::{CliError, CliResult, bridge, output};
@@ -70,9 +71,10 @@ pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
 pub(super) fn reply(client: &Client, args: &ReplyArgs) -> CliResult {
     if let Some(url) = &args.http {
         let slots = args.slots.ok_or_else(|| CliError::Usage(SLOTS_REQUIRED.to_owned()))?;
+        let event_data = if args.json_events { EventData::Json } else { EventData::Text };
         return client.with_library(async |session| {
-            until_drained(session, bridge::serve(session, &args.service, url, slots.get().into()))
-                .await
+            let bridge = bridge::serve(session, &args.service, url, slots.get().into(), event_data);
+            until_drained(session, bridge).await
         });
     }
     if args.count == Some(0) {

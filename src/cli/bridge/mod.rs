@@ -18,6 +18,7 @@ use queen_rpc::{Client, Payload, Request, ServeOptions};
 use tracing::{info, warn};
 
 use self::connection::ABANDON_AFTER;
+pub(super) use self::response::EventData;
 use self::target::Target;
 use super::CliResult;
 
@@ -30,7 +31,13 @@ fn label(url: &Uri) -> String {
 }
 
 /// Provides the service `name` whenever the target is up. Returns only with an error.
-pub(super) async fn serve(client: &Client, name: &str, url: &Uri, slots: usize) -> CliResult {
+pub(super) async fn serve(
+    client: &Client,
+    name: &str,
+    url: &Uri,
+    slots: usize,
+    event_data: EventData,
+) -> CliResult {
     let target = Arc::new(Target::new(url.clone(), slots)?);
     tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).with_target(false).init();
     let handler = {
@@ -39,7 +46,7 @@ pub(super) async fn serve(client: &Client, name: &str, url: &Uri, slots: usize) 
             let target = Arc::clone(&target);
             async move {
                 let (response, exchange) = target.send(call).await?;
-                response::into_reply(response, exchange).await
+                response::into_reply(response, exchange, event_data).await
             }
         }
     };

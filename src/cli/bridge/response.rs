@@ -22,11 +22,21 @@ const ERROR_BODY_BYTES_MAX: usize = 64 << 10;
 const ERROR_MESSAGE_CHARS_MAX: usize = 1_000;
 const ERROR_MESSAGE_FIELDS: [&str; 3] = ["message", "detail", "error"];
 
+/// How the data of a Server-Sent Event becomes a payload.
+#[derive(Clone, Copy)]
+pub(crate) enum EventData {
+    /// A string, as in a browser's `EventSource`.
+    Text,
+    /// The data is JSON, and anything else fails the call.
+    Json,
+}
+
 type Handled<T> = Result<T, HandlerError>;
 
 pub(super) async fn into_reply(
     response: hyper::Response<Incoming>,
     exchange: Exchange,
+    event_data: EventData,
 ) -> Handled<Response<Reply<Payload>, impl Stream<Item = Handled<Reply<Payload>>>>> {
     let (head, incoming) = response.into_parts();
     let mut body = Body { incoming, exchange };
@@ -46,7 +56,7 @@ pub(super) async fn into_reply(
         // After a slow caller, the target may have considered the connection idle for any time.
         body.exchange.is_reusable = false;
         let decoder = SseDecoder::with_limit(BODY_BYTES_MAX);
-        let events = Events { body, decoder, unparsed: Bytes::new(), headers };
+        let events = Events { body, decoder, unparsed: Bytes::new(), headers, event_data };
         return Ok(Response::Stream(try_unfold(events, |mut events| async move {
             events.next().await.map(|part| part.map(|part| (part, events)))
         })));
@@ -134,6 +144,7 @@ struct Events {
     unparsed: Bytes,
     /// The headers of the response, until the first part takes them.
     headers: Headers,
+    event_data: EventData,
 }
 
 impl Events {
@@ -158,7 +169,12 @@ impl Events {
         if let Some(id) = event.last_event_id {
             headers.insert("id".to_owned(), id.to_string());
         }
-        let json = serde_json::from_str(&event.data).or_else(|_| to_raw_value(&event.data))?;
+        let json = match self.event_data {
+            EventData::Text => to_raw_value(&event.data)?,
+            EventData::Json => serde_json::from_str(&event.data).map_err(|error| {
+                format!("the target sent an event that is not JSON, which --json-events requires: {error}")
+            })?,
+        };
         Ok(Some(Reply { payload: Payload::Json(json), headers }))
     }
 }

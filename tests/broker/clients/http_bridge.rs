@@ -104,6 +104,10 @@ impl Fixture {
     }
 
     fn without_target(broker: Arc<Broker>, subject: Option<&str>) -> Fixture {
+        Fixture::with_options(broker, subject, "--slots 2")
+    }
+
+    fn with_options(broker: Arc<Broker>, subject: Option<&str>, options: &str) -> Fixture {
         let token = subject.map(|subject| bearer("admin", subject).replace("Bearer ", ""));
         let port = bind(([127, 0, 0, 1], 0).into());
         let address = port.local_addr().unwrap().as_socket().unwrap();
@@ -112,7 +116,7 @@ impl Fixture {
         // The first broker of the list is unreachable.
         shell.0.push(("QUEEN_URL", format!("http://127.0.0.1:1, {}", broker.url())));
         let queue = unique("bridge");
-        let bridge = shell.spawn(&format!("reply {queue} --http http://{address}/a?b=c --slots 2"));
+        let bridge = shell.spawn(&format!("reply {queue} --http http://{address}/a?b=c {options}"));
         let caller = Client::new(&[broker.url()], Options { token, ..Options::default() }).unwrap();
         let (runtime, requests) = (Runtime::new().unwrap(), mpsc::channel());
         Fixture { broker, queue, bridge, runtime, caller, port, listener: None, requests }
@@ -441,11 +445,11 @@ fn cancellation_closes_the_connection() {
 fn events_are_parts_and_a_cut_stream_is_an_error() {
     let fixture = Fixture::new();
     let events = ": comment\n\ndata: [1]\r\n\r\nevent: note\ndata: a\ndata: b\n\n";
-    assert_eq!(fixture.stream(&format!("{EVENTS}\r\n{events}")), json!([[1], {"note": "a\nb"}]));
-    assert_eq!(fixture.stream(&format!("{EVENTS}\r\ndata: 1\n\ndata: 2")), json!([1, "error"]));
+    assert_eq!(fixture.stream(&format!("{EVENTS}\r\n{events}")), json!(["[1]", {"note": "a\nb"}]));
+    assert_eq!(fixture.stream(&format!("{EVENTS}\r\ndata: 1\n\ndata: 2")), json!(["1", "error"]));
     let chunked = format!("{EVENTS}Transfer-Encoding: chunked\r\n\r\n9\r\ndata: 1\n\n\r\n");
-    assert_eq!(fixture.stream(&chunked), json!([1, "error"]));
-    assert_eq!(fixture.stream(&format!("{chunked}0\r\n\r\n")), json!([1]));
+    assert_eq!(fixture.stream(&chunked), json!(["1", "error"]));
+    assert_eq!(fixture.stream(&format!("{chunked}0\r\n\r\n")), json!(["1"]));
     assert_eq!(fixture.stream(&format!("HTTP/1.0 {OK}\r\n\r\n7")), json!([7]));
 
     let (call, request) = fixture.call();

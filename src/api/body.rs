@@ -1,6 +1,7 @@
 //! The body of a request, and the payloads that are taken from it.
 
 use bytes::Bytes;
+use queen_wire::text::without_bom;
 
 /// A request body with its transfer framing removed.
 #[derive(Clone, Copy, Debug)]
@@ -20,18 +21,22 @@ impl<'a> BodyBytes<'a> {
         BodyBytes { text: body, owned: Some(body) }
     }
 
+    /// Whether the body has nothing, or only a byte order mark.
     pub fn is_empty(&self) -> bool {
-        self.text.is_empty()
+        without_bom(self.text).is_empty()
     }
 
-    /// Returns the body as text, or an error message if it is empty or not UTF-8.
+    /// Returns the body as text without a byte order mark, or an error message if it is empty or
+    /// not UTF-8.
     #[inline]
     pub fn as_str(&self) -> Result<&'a str, String> {
-        if self.is_empty() {
+        let text = without_bom(self.text);
+        if text.is_empty() {
             return Err("a JSON body is required".to_owned());
         }
-        simdutf8::compat::from_utf8(self.text).map_err(|err| {
-            format!("the body is not UTF-8: bad byte at offset {}", err.valid_up_to())
+        simdutf8::compat::from_utf8(text).map_err(|err| {
+            let offset = self.text.len() - text.len() + err.valid_up_to();
+            format!("the body is not UTF-8: bad byte at offset {offset}")
         })
     }
 

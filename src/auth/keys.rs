@@ -41,7 +41,7 @@ impl Keys {
             keys: Vec<Value>,
         }
 
-        let KeySet { keys } = serde_json::from_slice(document)?;
+        let KeySet { keys } = serde_json::from_slice(queen_wire::text::without_bom(document))?;
         let mut usable = Vec::new();
         let mut reasons = Vec::new();
         for key in keys {

@@ -19,20 +19,25 @@ fn group_name(text: &str) -> Result<String, std::convert::Infallible> {
     Ok(if text == DEFAULT_GROUP_LABEL { QUEUE_MODE_GROUP } else { text }.to_owned())
 }
 
+/// A value that was read from a file often has its final line break.
+fn trimmed(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(queen_wire::text::trim(text).to_owned())
+}
+
 #[derive(Args, Clone)]
 pub(super) struct Options {
     /// The broker to connect to, or a comma-separated list of brokers
     #[arg(long, global = true, env = "QUEEN_URL", default_value = "http://127.0.0.1:6632")]
-    #[arg(hide_env_values = true)]
+    #[arg(hide_env_values = true, value_parser = trimmed)]
     pub url: String,
     /// Bearer token. Prefer the variable or QUEEN_TOKEN_FILE, because other users can see flags
-    #[arg(long, global = true, env = "QUEEN_TOKEN", hide_env_values = true)]
+    #[arg(long, global = true, env = "QUEEN_TOKEN", hide_env_values = true, value_parser = trimmed)]
     pub token: Option<String>,
     /// Takes precedence over `token`.
     #[arg(skip)]
     pub token_file: Option<TokenFile>,
     /// Tenant UUID
-    #[arg(long, global = true, env = "QUEEN_TENANT")]
+    #[arg(long, global = true, env = "QUEEN_TENANT", value_parser = trimmed)]
     pub tenant: Option<String>,
     /// Use ephemeral queues instead of durable ones
     #[arg(long, short, global = true)]
@@ -347,7 +352,7 @@ fn http_url(text: &str) -> Result<Uri, &'static str> {
 }
 
 pub(super) fn json(text: &str) -> Result<Box<RawValue>, String> {
-    serde_json::from_str(text)
+    serde_json::from_str(queen_wire::text::without_bom(text))
         .map_err(|error| format!("not JSON ({error}); quote text as '\"text\"'"))
 }
 

@@ -14,6 +14,7 @@ mod client;
 mod command;
 mod connections;
 mod cpus;
+mod input;
 mod invocation;
 mod json;
 mod listing;

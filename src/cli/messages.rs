@@ -3,7 +3,6 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::io::{self, BufRead, BufReader, Read};
 use std::iter::zip;
 use std::time::Duration;
 
@@ -13,14 +12,13 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::args::{self, PublishArgs, PushArgs, TailArgs};
+use super::args::{PublishArgs, PushArgs, TailArgs};
 use super::client::{Client, escape, register};
+use super::input::JsonLines;
 use super::json::elements;
 use super::signals::Signals;
 use super::{CliError, CliResult, output};
 
-pub(super) const BATCH_MESSAGES: usize = 1_000;
-const BATCH_BYTES: usize = 1 << 20;
 const FETCH_PARTITIONS_MAX: usize = 256;
 const TAIL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -174,8 +172,7 @@ fn send_input(
         progress.inc(batch.len() as u64);
         Ok(())
     };
-    let result =
-        if payloads.is_empty() { read_batches(Input(signals), send) } else { send(payloads) };
+    let result = if payloads.is_empty() { send_lines(signals, send) } else { send(payloads) };
     // After an error, the count shows where to resume.
     let sent = progress.position();
     drop(progress);
@@ -190,37 +187,10 @@ fn send_input(
     result.and(output::result(&client.options, &json!({verb.to_lowercase(): sent}), &sentence))
 }
 
-/// Standard input, whose reads fail after a signal.
-struct Input<'a>(&'a Signals);
-
-impl Read for Input<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.wait_until_ready(io::stdin(), PollFlags::IN)?;
-        Ok(rustix::io::read(io::stdin(), buffer)?)
-    }
-}
-
-/// Reads one JSON payload per line from standard input, and sends a batch whenever it is full or
-/// the input pauses.
-fn read_batches(input: Input<'_>, send: impl Fn(&[Box<RawValue>]) -> CliResult) -> CliResult {
-    let mut input = BufReader::with_capacity(BATCH_BYTES, input);
-    let mut batch = Vec::new();
-    let mut bytes = 0;
-    let mut line = String::new();
-    let mut number = 0_u64;
-    while input.read_line(&mut line)? > 0 {
-        number += 1;
-        if !line.trim().is_empty() {
-            batch.push(
-                args::json(&line)
-                    .map_err(|error| CliError::Usage(format!("line {number} is {error}")))?,
-            );
-        }
-        bytes += std::mem::take(&mut line).len();
-        if batch.len() == BATCH_MESSAGES || bytes >= BATCH_BYTES || input.buffer().is_empty() {
-            send(&std::mem::take(&mut batch))?;
-            bytes = 0;
-        }
+fn send_lines(signals: &Signals, send: impl Fn(&[Box<RawValue>]) -> CliResult) -> CliResult {
+    let mut lines = JsonLines::new(signals);
+    while let Some(batch) = lines.next_batch()? {
+        send(&batch)?;
     }
     Ok(())
 }

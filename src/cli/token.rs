@@ -76,20 +76,28 @@ fn scope_claim(args: &TokenArgs) -> Result<Value, CliError> {
 
 pub(super) fn issue(args: &TokenArgs, tenant: Option<&str>) -> CliResult {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let or = |name, default: &str| variable(name).unwrap_or(default.to_owned());
+    // As in the broker, every value but the secret is trimmed.
+    let setting = |name| {
+        let value = variable(name).map(|value| queen_wire::text::trim(&value).to_owned());
+        value.filter(|value| !value.is_empty())
+    };
+    let or = |name, default: &str| setting(name).unwrap_or(default.to_owned());
     let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let expiry_s = now_s.saturating_add(args.ttl.as_secs());
     let mut claims = Map::from_iter([
         (or("JWT_ROLES_CLAIM", "role"), json!(args.role)),
         (or("JWT_TENANT_CLAIM", "tenant"), json!(tenant)),
         ("sub".to_owned(), json!(args.subject)),
-        ("iss".to_owned(), json!(variable("JWT_ISSUER"))),
-        ("aud".to_owned(), json!(variable("JWT_AUDIENCE"))),
+        ("iss".to_owned(), json!(setting("JWT_ISSUER"))),
+        ("aud".to_owned(), json!(setting("JWT_AUDIENCE"))),
         (SCOPE_CLAIM.to_owned(), scope_claim(args)?),
         ("exp".to_owned(), json!(expiry_s)),
     ]);
     claims.retain(|_, value| !value.is_null());
     let token = variable("JWT_SECRET").and_then(|secret| {
+        if let Some(warning) = queen_config::padding_warning("JWT_SECRET", &secret) {
+            output::warn(format!("warning: {warning}"));
+        }
         let algorithm = or("JWT_ALGORITHM", "HS256").to_uppercase().parse().ok()?;
         queen_auth::sign_token(algorithm, secret.as_bytes(), &claims)
     });

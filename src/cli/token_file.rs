@@ -29,8 +29,9 @@ impl TokenFile {
     pub(super) fn read(&self) -> String {
         let text = fs::read_to_string(&self.path).unwrap_or_default();
         let mut latest = self.latest.lock().expect("not poisoned");
-        if !text.trim().is_empty() {
-            text.trim().clone_into(&mut latest);
+        let token = queen_wire::text::trim(&text);
+        if !token.is_empty() {
+            token.clone_into(&mut latest);
         }
         latest.clone()
     }

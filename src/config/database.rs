@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::Host;
 use super::parse::{Loader, group_names};
 use super::secret::EncryptionKey;
+use super::secret::padding_warning;
 use super::settings::{DurableArgs, PostgresArgs, Settings, StateArgs, TenancyArgs};
 use queen_types::{ConnectSettings, LogGroups, StateLimits, TimerLimits};
 
@@ -133,6 +134,9 @@ impl Loader {
                 );
             } else if !settings.postgres.pg_use_ssl {
                 self.ignore_invalid("PG_USE_SSL is off", &["PG_SSL_REJECT_UNAUTHORIZED"]);
+            }
+            if let Some(password) = &settings.postgres.pg_password {
+                self.warnings.extend(padding_warning("PG_PASSWORD", password.expose()));
             }
             return DatabaseChoice::Server(server_settings(&settings.postgres));
         }
@@ -314,7 +318,7 @@ mod tests {
             ("PG_SSLROOTCERT", "/ca.pem"),
         ];
         let config = load(&parts, true);
-        assert!(config.warnings.is_empty());
+        assert_eq!(config.warnings, [padding_warning("PG_PASSWORD", " p w ").unwrap()]);
         let text = |text: &str| Some(text.to_owned());
         let expected = ConnectSettings {
             database_url: None,

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::parse::{Loader, group_names};
-use super::secret::Secret;
+use super::secret::{Secret, padding_warning};
 use super::settings::JwtArgs;
 use queen_auth::{Algorithm, AlgorithmFamily, DecodingKey, TokenSettings, parse_key};
 
@@ -89,6 +89,7 @@ impl Loader {
             _ => (args.jwt_public_key.clone(), "JWT_PUBLIC_KEY", "JWT_SECRET"),
         };
         self.warn_ignored(&format!("JWT_ALGORITHM is {algorithm:?}"), &[unused]);
+        self.warnings.extend(key.as_ref().and_then(|key| padding_warning(name, key.expose())));
         let bytes = key.as_ref().map_or(0, |key| key.expose().len());
         if key.as_ref().is_none_or(|key| parse_key(algorithm, key.expose()).is_none()) {
             let detail = match algorithm.family() {

@@ -12,6 +12,10 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 
 use super::settings::{ENV_ALIASES, Settings};
+use queen_wire::text;
+
+/// Another program has the same value, in which white space may be intended.
+const VERBATIM_SETTINGS: [&str; 2] = ["JWT_SECRET", "PG_PASSWORD"];
 
 /// Accumulates errors and warnings while the configuration is built.
 #[derive(Default)]
@@ -64,7 +68,7 @@ impl Loader {
         for name in env_names(arg) {
             let value = env(name).unwrap_or_default();
             match &found {
-                _ if value.to_string_lossy().trim().is_empty() => {}
+                _ if text::trim(&value.to_string_lossy()).is_empty() => {}
                 _ if is_service_link(name, &value) => {
                     self.warnings.push(service_link_warning(name))
                 }
@@ -115,7 +119,8 @@ impl Loader {
 /// Returns `--flag=value` if the value is valid. The error completes "NAME must be ...".
 fn to_argument(arg: &Arg, value: &OsStr) -> Result<String, String> {
     let value = value.to_str().ok_or("UTF-8")?;
-    let value = if is_secret(arg) { value } else { value.trim() };
+    let is_verbatim = VERBATIM_SETTINGS.contains(&env_names(arg)[0]);
+    let value = if is_verbatim { value } else { text::trim(value) };
     match validate(arg, value) {
         Ok(()) => Ok(format!("{}={value}", flag_name(arg))),
         Err(expected) if is_secret(arg) => Err(expected),

@@ -1,5 +1,7 @@
 //! Wrappers that keep passwords and keys out of `Debug` output.
 
+use queen_wire::text::without_bom;
+
 /// A sensitive string, readable only through [`Secret::expose`].
 #[derive(Clone, PartialEq, Eq, derive_more::From, derive_more::Debug)]
 #[debug("<redacted>")]
@@ -9,6 +11,25 @@ impl Secret {
     pub fn expose(&self) -> &str {
         &self.0
     }
+}
+
+/// Returns a warning if the secret in the variable `name` has characters that are hard to see, and
+/// that were probably copied from a file with it.
+pub fn padding_warning(name: &str, secret: &str) -> Option<String> {
+    let problem = if secret.ends_with(['\n', '\r']) {
+        "ends in a line break"
+    } else if secret.ends_with(char::is_whitespace) {
+        "ends in white space"
+    } else if secret.starts_with(char::is_whitespace) {
+        "begins with white space"
+    } else if without_bom(secret) != secret {
+        "begins with a byte order mark"
+    } else {
+        return None;
+    };
+    Some(format!(
+        "{name} {problem}, which is used as part of it; remove that if authentication fails"
+    ))
 }
 
 /// The AES-256 key for payload encryption at rest.

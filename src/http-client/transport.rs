@@ -59,7 +59,7 @@ pub(super) struct TlsConnector {
 }
 
 fn load_config() -> Option<Arc<ClientConfig>> {
-    let trusted = TrustedCertificates::new(rustls_native_certs::load_native_certs().certs)?;
+    let trusted = TrustedCertificates::new(queen_dial::pem::system_certificates())?;
     Some(Arc::new(client_builder(trusted).with_no_client_auth()))
 }
 

@@ -4,13 +4,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::CertificateDer;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use queen_tls::{
-    AnyCertificate, AnyHostName, TrustedCertificates, client_builder, is_version_1, provider,
+    AnyCertificate, AnyHostName, TrustedCertificates, client_builder, is_version_1, pem, provider,
 };
 
 /// libpq's `sslmode`, ordered from weakest to strictest.
@@ -72,12 +71,12 @@ impl TlsOptions {
             Roots::Unverified => Ok(None),
             Roots::File(path) => Ok(Some(certificates(path)?)),
             Roots::System => {
-                let found = rustls_native_certs::load_native_certs();
-                if found.certs.is_empty() {
+                let found = pem::system_certificates();
+                if found.is_empty() {
                     let text = "the system trust store is empty (sslrootcert=system)";
                     return Err(text.to_owned());
                 }
-                Ok(Some(found.certs))
+                Ok(Some(found))
             }
         }
     }
@@ -88,10 +87,7 @@ fn load_error(path: &Path, err: &dyn std::fmt::Display) -> String {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect)
-        .map_err(|err| load_error(path, &err));
-    match found {
+    match pem::read_certificates(path).map_err(|err| load_error(path, &err)) {
         Ok(found) if found.is_empty() => Err(load_error(path, &"no certificate found")),
         found => found,
     }
@@ -99,7 +95,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
 
 fn client_identity(certificate: &Path, key: &Path) -> Result<CertifiedKey, String> {
     let chain = certificates(certificate)?;
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|err| load_error(key, &err))?;
+    let private = pem::read_private_key(key).map_err(|err| load_error(key, &err))?;
     let identity = if is_version_1(&chain[0]) {
         // rustls cannot compare such a certificate with its key, but the server does.
         let signer = provider().key_provider.load_private_key(private);

@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
     CertificateError, ClientConfig, ClientConnection, Error, RootCertStore, ServerConfig,
     ServerConnection,
 };
 
+pub use queen_dial::pem;
 use queen_dial::trust;
 pub use trust::{CertificatePolicy, TrustedCertificates, client_builder, provider, verifier};
 
@@ -46,15 +46,13 @@ impl CertificateFiles {
                 self.key.display()
             )
         };
-        let chain: Vec<_> = CertificateDer::pem_file_iter(&self.chain)
-            .and_then(Iterator::collect)
-            .map_err(|err| bad_chain(&err))?;
+        let chain = pem::read_certificates(&self.chain).map_err(|err| bad_chain(&err))?;
         let leaf = chain.first().ok_or_else(|| bad_chain(&"no certificate found"))?;
         if is_version_1(leaf) {
             return Err(bad_chain(&"it has X.509 version 1; reissue it with a subjectAltName"));
         }
         check_validity_period(leaf).map_err(|err| bad_chain(&err))?;
-        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|err| bad_key(&err))?;
+        let key = pem::read_private_key(&self.key).map_err(|err| bad_key(&err))?;
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))

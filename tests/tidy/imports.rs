@@ -43,7 +43,7 @@ const CLI_LAYERS: &[&str] = &[
     "queues messages lookup",
     "activity",
     "bridge client listing",
-    "output",
+    "input output",
     "allocator args backup_tools json signals",
     "token_file",
     "CliError CliResult with_host",

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
@@ -14,6 +14,7 @@ use tokio_rustls::TlsConnector;
 use tungstenite::http::Uri;
 
 use crate::Error;
+use queen_dial::pem;
 use queen_dial::trust::{TrustedCertificates, client_builder};
 
 /// The time after which the next address is also tried (RFC 8305, section 5).
@@ -93,8 +94,8 @@ async fn connect_to_any(addresses: impl Iterator<Item = SocketAddr>) -> io::Resu
 
 fn tls_connector(ca_pem: Option<&[u8]>) -> Result<TlsConnector, Error> {
     let certificates = match ca_pem {
-        Some(pem) => CertificateDer::pem_slice_iter(pem).flatten().collect(),
-        None => rustls_native_certs::load_native_certs().certs,
+        Some(text) => pem::sections(text).into_iter().flatten().collect(),
+        None => pem::system_certificates(),
     };
     let trusted = TrustedCertificates::new(certificates)
         .ok_or_else(|| Error::invalid("no trusted certificates; check `ca_pem`"))?;

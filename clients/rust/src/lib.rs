@@ -185,14 +185,15 @@ impl Client {
     /// As for [`Client::new`] and [`TokenSource::from_file`].
     pub fn from_env(mut options: Options) -> Result<Client, Error> {
         let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
+        let trimmed = |name| variable(name).map(|value| queen_wire::text::trim(&value).to_owned());
         if options.token.is_none() && options.token_source.is_none() {
             match variable("QUEEN_TOKEN_FILE") {
                 Some(path) => options.token_source = Some(TokenSource::from_file(path)?),
-                None => options.token = variable("QUEEN_TOKEN"),
+                None => options.token = trimmed("QUEEN_TOKEN"),
             }
         }
-        options.tenant = options.tenant.or_else(|| variable("QUEEN_TENANT"));
-        let urls = variable("QUEEN_URL").unwrap_or_else(|| DEFAULT_URL.to_owned());
+        options.tenant = options.tenant.or_else(|| trimmed("QUEEN_TENANT"));
+        let urls = trimmed("QUEEN_URL").unwrap_or_else(|| DEFAULT_URL.to_owned());
         let urls = urls.split(',').map(str::trim).filter(|url| !url.is_empty());
         Client::new(&Vec::from_iter(urls), options)
     }

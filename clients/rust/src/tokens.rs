@@ -36,7 +36,7 @@ impl TokenSource {
         }))
     }
 
-    /// Reads the token from a file at each renewal, without any whitespace around it.
+    /// Reads the token from a file at each renewal, without a byte order mark or whitespace around it.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the file is empty or cannot be read now.
@@ -51,7 +51,7 @@ impl TokenSource {
 }
 
 fn read_token(path: &Path) -> Result<String, Error> {
-    match std::fs::read_to_string(path).as_deref().map(str::trim) {
+    match std::fs::read_to_string(path).as_deref().map(queen_wire::text::trim) {
         Ok("") => Err(Error::Invalid(format!("the token file {path:?} is empty"))),
         Ok(token) => Ok(token.to_owned()),
         Err(error) => Err(Error::Invalid(format!("cannot read the token file {path:?}: {error}"))),

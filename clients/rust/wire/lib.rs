@@ -4,6 +4,8 @@
 //! is a [`Header`] followed by a name, headers and a payload. A large data frame that is sent to a
 //! browser continues in the following messages.
 
+pub mod text;
+
 use serde::de::IgnoredAny;
 
 /// The version of the protocol, which a client names in `connect`.

@@ -9,6 +9,7 @@ use hyper::StatusCode;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::HeaderMap;
 use queen_rpc::{HandlerError, Headers, Payload, Reply, Response};
+use queen_wire::text::without_bom;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use sse_core::{SseDecoder, SseEvent};
@@ -44,7 +45,7 @@ pub(super) async fn into_reply(
         // The target may not have read the request's body, and would parse it as the next request.
         body.exchange.is_reusable = false;
         let start = body.read(ERROR_BODY_BYTES_MAX).await.unwrap_or_default();
-        return Err(status_error(head.status, &start));
+        return Err(status_error(head.status, without_bom(start.as_slice())));
     }
     let headers = end_to_end(&head.headers);
     if let Some(encoding) = headers.get("content-encoding").filter(|name| *name != "identity") {
@@ -67,13 +68,14 @@ pub(super) async fn into_reply(
     }
     let is_json = media_type == "application/json" || media_type.ends_with("+json");
     let may_be_null = is_json || media_type.is_empty() || head.status == StatusCode::NO_CONTENT;
-    let payload = if bytes.is_empty() && may_be_null {
+    let text = without_bom(bytes.as_slice());
+    let payload = if text.is_empty() && may_be_null {
         Payload::Json(RawValue::NULL.to_owned())
     } else if is_json {
-        let json = serde_json::from_slice(&bytes);
+        let json = serde_json::from_slice(text);
         Payload::Json(json.map_err(|error| format!("the target sent invalid JSON: {error}"))?)
     } else if media_type.starts_with("text/")
-        && let Ok(text) = str::from_utf8(&bytes)
+        && let Ok(text) = str::from_utf8(text)
     {
         Payload::Json(to_raw_value(text)?)
     } else {

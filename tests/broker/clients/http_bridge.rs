@@ -459,6 +459,45 @@ fn events_are_parts_and_a_cut_stream_is_an_error() {
 }
 
 #[test]
+fn event_data_is_always_a_string() {
+    let texts = ["It costs", " 4.50", " or", " null", "\"quoted\"", "{}", "[DONE]"];
+    let events = String::from_iter(texts.map(|text| format!("data: {text}\n\n")));
+    assert_eq!(Fixture::new().stream(&format!("{EVENTS}\r\n\u{feff}{events}")), json!(texts));
+}
+
+#[test]
+fn json_events_are_decoded_and_other_data_fails_the_call() {
+    let broker = shared(BrokerBuilder::any());
+    let mut fixture = Fixture::with_options(broker, None, "--slots 2 --json-events");
+    fixture.expect_log("the target is down");
+    fixture.start_target();
+    fixture.expect_log("the target is up");
+    let events = format!("{EVENTS}\r\ndata: [1,\ndata: 2]\n\ndata: \"a\"\n\n");
+    assert_eq!(fixture.stream(&events), json!([[1, 2], "a"]));
+    let with_text = format!("{events}data: [DONE]\n\ndata: 1\n\n");
+    assert_eq!(fixture.stream(&with_text), json!([[1, 2], "a", "error"]));
+    fixture.expect_log("not JSON, which --json-events requires");
+    Shell(Vec::new()).run(&[("reply a --json-events", 2, "--http")]);
+}
+
+#[test]
+fn byte_order_mark_is_dropped_from_text_but_not_from_bytes() {
+    let fixture = Fixture::new();
+    for (head, expected) in [
+        (OK, "1"),
+        ("200 OK\r\nContent-Type: text/plain", r#""1""#),
+        ("200 OK\r\nContent-Type: image/png", "[239, 187, 191, 49]"),
+    ] {
+        let (call, request) = fixture.call();
+        request.respond(head, "\u{feff}1");
+        assert_eq!(describe(&fixture.reply(call).payload), expected, "{head}");
+    }
+    let (call, request) = fixture.call();
+    request.respond("404 Not Found", "\u{feff}{\"message\":\"gone\"}");
+    assert_eq!(fixture.error(call).message, "gone");
+}
+
+#[test]
 fn slow_caller_pauses_the_target() {
     let fixture = Fixture::new();
     let (caller, queue) = (fixture.caller.clone(), fixture.queue.clone());

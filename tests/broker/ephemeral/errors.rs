@@ -33,7 +33,7 @@ fn malformed_push_is_rejected() {
             format!("{{\"queue\":{name},\"partition\":\"\",\"messages\":[{{\"payload\":1}}]}}"),
             format!("{{\"queue\":{name},\"messages\":[{{\"payload\":1}}]}} x"),
             format!("{{\"queue\":{name},\"messages\":[{{\"payload\":1}}]}}{{}}"),
-            format!("\u{feff}{{\"queue\":{name},\"messages\":[{{\"payload\":1}}]}}"),
+            format!(" \u{feff}{{\"queue\":{name},\"messages\":[{{\"payload\":1}}]}}"),
             format!("{{\"queue\":{name},\"messages\":[{{\"payload\":1}},{{\"payload\":}}]}}"),
         ];
         for body in bodies {

@@ -1,0 +1,20 @@
+//! Text as editors and shells save it. It is always UTF-8, and no other encoding is detected.
+
+use std::ops::{Index, RangeFrom};
+
+/// The UTF-8 byte order mark, with which PowerShell and other Windows programs begin a file.
+const BOM: &[u8] = "\u{feff}".as_bytes();
+
+/// Returns a `str` or a `[u8]` without its leading byte order mark, if it has one.
+#[inline]
+pub fn without_bom<T>(text: &T) -> &T
+where
+    T: AsRef<[u8]> + Index<RangeFrom<usize>, Output = T> + ?Sized,
+{
+    if text.as_ref().starts_with(BOM) { &text[BOM.len()..] } else { text }
+}
+
+/// Returns a single value, such as a token, without a byte order mark or surrounding white space.
+pub fn trim(text: &str) -> &str {
+    without_bom(text).trim()
+}

@@ -1,0 +1,96 @@
+//! Reads the payloads of `push` and `publish` from standard input, one JSON value for each line.
+
+use std::io::{self, BufRead, BufReader, Read};
+use std::time::{Duration, Instant};
+
+use queen_wire::text;
+use rustix::event::PollFlags;
+use serde::de::IgnoredAny;
+
+use super::json::Json;
+use super::signals::{Signals, poll_once};
+use super::{CliError, CliResult, args};
+
+const BATCH_MESSAGES: usize = 1_000;
+const BATCH_BYTES: usize = 1 << 20;
+/// How long a batch waits for more lines. A fast writer refills the pipe within this time.
+const LINGER: Duration = Duration::from_millis(5);
+
+pub(super) struct JsonLines<'a> {
+    input: BufReader<Input<'a>>,
+    /// The start of a line whose end has not arrived.
+    line: Vec<u8>,
+    line_number: u64,
+    is_ended: bool,
+}
+
+impl JsonLines<'_> {
+    pub(super) fn new(signals: &Signals) -> JsonLines<'_> {
+        let input = BufReader::with_capacity(BATCH_BYTES, Input(signals));
+        JsonLines { input, line: Vec::new(), line_number: 0, is_ended: false }
+    }
+
+    /// Waits for a payload, and adds the following ones until the batch is full or the input
+    /// pauses, even within a line. Returns `None` at the end of the input.
+    pub(super) fn next_batch(&mut self) -> CliResult<Option<Vec<Json>>> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut send_at = None;
+        while !self.is_ended && batch.len() < BATCH_MESSAGES && bytes < BATCH_BYTES {
+            if !batch.is_empty() && self.input.buffer().is_empty() {
+                let send_at = send_at.get_or_insert_with(|| Instant::now() + LINGER);
+                let linger = send_at.saturating_duration_since(Instant::now());
+                if !poll_once(io::stdin(), PollFlags::IN, linger)? {
+                    break;
+                }
+            }
+            if let Some(payload) = self.read_once()? {
+                bytes += payload.get().len();
+                batch.push(payload);
+            }
+        }
+        Ok((!batch.is_empty()).then_some(batch))
+    }
+
+    /// Makes at most one `read` call. Returns a payload if a line is complete and not blank.
+    fn read_once(&mut self) -> CliResult<Option<Json>> {
+        let count = self.input.fill_buf()?.read_until(b'\n', &mut self.line)?;
+        self.input.consume(count);
+        self.is_ended = count == 0;
+        if !self.is_ended && !self.line.ends_with(b"\n") {
+            return Ok(None);
+        }
+        self.line_number += 1;
+        let payload = parse(&self.line);
+        self.line.clear();
+        payload
+            .map_err(|problem| CliError::Usage(format!("line {} is {problem}", self.line_number)))
+    }
+}
+
+/// The error completes "line 7 is".
+fn parse(line: &[u8]) -> Result<Option<Json>, String> {
+    let line = str::from_utf8(line).map_err(|_| "not UTF-8; convert the input to that encoding")?;
+    let line = text::trim(line);
+    if line.is_empty() {
+        return Ok(None);
+    }
+    args::json(line).map(Some).map_err(|problem| {
+        match serde_json::Deserializer::from_str(line).into_iter::<IgnoredAny>().next() {
+            Some(Err(error)) if !error.is_eof() => problem,
+            _ => {
+                "not exactly one JSON value; write one value for each line, as `jq -c` does".into()
+            }
+        }
+    })
+}
+
+/// Standard input, whose reads fail after a signal.
+struct Input<'a>(&'a Signals);
+
+impl Read for Input<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.wait_until_ready(io::stdin(), PollFlags::IN)?;
+        Ok(rustix::io::read(io::stdin(), buffer)?)
+    }
+}

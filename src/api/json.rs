@@ -244,6 +244,33 @@ impl<'a> Visitor<'a> for NullableText {
     }
 }
 
+/// Reads null as `None`, and any other value with the wrapped seed.
+pub struct Nullable<S>(pub S);
+
+impl<'a, S: DeserializeSeed<'a>> DeserializeSeed<'a> for Nullable<S> {
+    type Value = Option<S::Value>;
+
+    fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        deserializer.deserialize_option(self)
+    }
+}
+
+impl<'a, S: DeserializeSeed<'a>> Visitor<'a> for Nullable<S> {
+    type Value = Option<S::Value>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a value or null")
+    }
+
+    fn visit_none<E: Error>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
+
+    fn visit_some<D: Deserializer<'a>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        self.0.deserialize(deserializer).map(Some)
+    }
+}
+
 /// Like [`NullableText`], but replaces unpaired surrogates with U+FFFD. They appear when a client
 /// truncates diagnostic text in UTF-16.
 pub struct LossyText(pub &'static str);

@@ -352,7 +352,7 @@ fn invalid_operation_rejects_batch() {
         (json!({"ttlSeconds": 0}), "kv_bad_ttl"),
         (json!({"ttlSeconds": "60"}), "kv_bad_ttl"),
         (json!({"ttlSeconds": 1.5}), "kv_bad_ttl"),
-        (json!({"ttlSeconds": null}), "kv_bad_ttl"),
+        (json!({"ttlSeconds": null}), "kv_expiry_not_specified"),
         (json!({"expect": null}), "kv_bad_expect"),
         (json!({"expect": -1}), "kv_bad_expect"),
         (json!({"op": "putIfAbsent", "expect": 1}), "kv_bad_expect"),

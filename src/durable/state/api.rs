@@ -142,6 +142,11 @@ impl<'a> Operation<'a> {
         self.fields.iter().find(|(name, _)| name == field).map(|(_, raw)| *raw)
     }
 
+    /// Returns a field's JSON text, unless the field is absent or `null`.
+    pub(crate) fn non_null(&self, field: &str) -> Option<&'a str> {
+        self.raw(field).map(RawValue::get).filter(|json| *json != "null")
+    }
+
     /// Converts a field's JSON text, unless the field is absent or `null`.
     pub(crate) fn convert<T>(
         &self,
@@ -150,7 +155,7 @@ impl<'a> Operation<'a> {
         expected: impl Display,
         convert: impl FnOnce(&'a str) -> Option<T>,
     ) -> Result<Option<T>, ApiError> {
-        let json = self.raw(field).map(RawValue::get).filter(|json| *json != "null");
+        let json = self.non_null(field);
         let invalid = || self.invalid(field, reason, format_args!("must be {expected}"));
         json.map(|json| convert(json).ok_or_else(invalid)).transpose()
     }
@@ -200,7 +205,6 @@ impl<'a> Operation<'a> {
 
     /// Reads `ttlSeconds`, in microseconds.
     pub(crate) fn ttl_us(&self) -> Result<Option<i64>, ApiError> {
-        self.reject_null("ttlSeconds", "bad_ttl")?;
         let ttl_s = self.integer("ttlSeconds", "bad_ttl", 1..=i64::MAX)?;
         Ok(ttl_s.map(|ttl_s| ttl_s.min(TTL_S_MAX) * 1_000_000))
     }
@@ -226,8 +230,19 @@ impl<'a> Operation<'a> {
     }
 
     pub(crate) fn reject_unknown(&self, known: &[&str]) -> Result<(), ApiError> {
-        let Some((name, _)) = self.fields.iter().find(|(name, _)| !known.contains(&name.as_str()))
-        else {
+        self.reject_unknown_unless_null(known, &[])
+    }
+
+    /// Like [`Self::reject_unknown`], but also accepts the fields in `others` if they are `null`.
+    pub(crate) fn reject_unknown_unless_null(
+        &self,
+        known: &[&str],
+        others: &[&str],
+    ) -> Result<(), ApiError> {
+        let is_accepted = |name: &str, raw: &RawValue| {
+            known.contains(&name) || (raw.get() == "null" && others.contains(&name))
+        };
+        let Some((name, _)) = self.fields.iter().find(|(name, raw)| !is_accepted(name, raw)) else {
             return Ok(());
         };
         let subject = self.path.strip_suffix('.').unwrap_or("the body");

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::options::OptionsView;
@@ -41,8 +41,7 @@ struct RawOptions<'a> {
     #[schemars(with = "Option<u64>")]
     max_length: Option<&'a RawValue>,
     /// `reject` (the default) or `dropOldest`.
-    #[serde(default, deserialize_with = "keep_null")]
-    #[schemars(with = "String", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>")]
     policy: Option<&'a RawValue>,
     #[schemars(with = "Option<u64>")]
     ttl_ms: Option<&'a RawValue>,
@@ -79,11 +78,6 @@ struct RawWindow<'a> {
     #[serde(flatten)]
     #[schemars(skip)]
     unknown: BTreeMap<String, IgnoredAny>,
-}
-
-/// Distinguishes `null` from an absent key.
-fn keep_null<'a, D: Deserializer<'a>>(value: D) -> Result<Option<&'a RawValue>, D::Error> {
-    Deserialize::deserialize(value).map(Some)
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -322,7 +316,7 @@ mod tests {
 
     #[test]
     fn null_and_zero_options() {
-        let nulls = "{\"maxBytes\":null,\"maxLength\":null,\"ttlSeconds\":null,\
+        let nulls = "{\"policy\":null,\"maxBytes\":null,\"maxLength\":null,\"ttlSeconds\":null,\
                  \"leaseSeconds\":null,\"retryLimit\":null,\"windowBuffer\":null}";
         assert_eq!(options(nulls), Ok(QueueOptions::default()));
         let zeros = "{\"maxBytes\":0,\"maxLength\":0,\"ttlSeconds\":0,\"leaseSeconds\":0,\
@@ -365,7 +359,7 @@ mod tests {
                 assert!(text.contains(&format!("options.{key} must be")), "{text}");
             }
         }
-        for value in ["null", r#""REJECT""#, r#""""#, "1", "true"] {
+        for value in [r#""REJECT""#, r#""""#, "1", "true"] {
             let err = options(&format!(r#"{{"policy":{value}}}"#)).unwrap_err();
             assert!(bad_request_text(err).contains("options.policy must be"));
         }

@@ -33,9 +33,11 @@ impl Content<'_> {
         let headers = self.headers.map_or("", RawValue::get).as_bytes();
         let headers_bytes = u32::try_from(headers.len()).map_err(|_| "headers is too long")?;
         let bytes = match (self.json, &self.base64) {
-            (Some(_), Some(_)) => return Err("send either payload or bytes"),
+            (Some(json), Some(_)) if json.text != "null" => {
+                return Err("send either payload or bytes");
+            }
             (json, None) => [headers, json.map_or("null", |json| json.text).as_bytes()].concat(),
-            (None, Some(text)) => {
+            (_, Some(text)) => {
                 let mut bytes = headers.to_vec();
                 let decoded = BASE64_STANDARD.decode_vec(text.as_bytes(), &mut bytes);
                 decoded.map_err(|_| "bytes must be standard base64, with padding")?;

@@ -266,15 +266,21 @@ pub(crate) fn decode_enabled(target: PauseTarget, request: &Request<'_>) -> Resu
     })
 }
 
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 struct KvTimersSwitches {
     kv_enabled: Option<bool>,
     timers_schedule_enabled: Option<bool>,
     timers_fire_enabled: Option<bool>,
-    /// Only in responses.
-    #[serde(skip_deserializing)]
-    #[schemars(with = "Option<bool>", !skip_deserializing)]
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct KvTimersStatus {
+    kv_enabled: bool,
+    timers_schedule_enabled: bool,
+    timers_fire_enabled: bool,
+    /// Whether the switches are saved in the database, and so apply to all brokers.
     mirrored: bool,
 }
 
@@ -285,10 +291,10 @@ pub(crate) fn kv_timers_status(broker: &BrokerView<'_>) -> JsonResponse {
 
 pub(crate) fn kv_timers_response(status: &Status) -> JsonResponse {
     let pauses = status.durable.pauses();
-    JsonResponse::ok(&KvTimersSwitches {
-        kv_enabled: Some(!pauses.kv),
-        timers_schedule_enabled: Some(!pauses.timer_scheduling),
-        timers_fire_enabled: Some(!pauses.timer_firing),
+    JsonResponse::ok(&KvTimersStatus {
+        kv_enabled: !pauses.kv,
+        timers_schedule_enabled: !pauses.timer_scheduling,
+        timers_fire_enabled: !pauses.timer_firing,
         mirrored: status.get().mirrored,
     })
 }
@@ -351,11 +357,11 @@ pub(crate) const SET_POP_MAINTENANCE: Doc = Doc::new(Tag::System, "Set pop maint
     .returns::<MaintenanceStatus>()
     .bounds(SWITCH_BOUNDS);
 pub(crate) const KV_TIMERS: Doc = Doc::new(Tag::System, "Get the KV and timer switches")
-    .returns::<KvTimersSwitches>()
+    .returns::<KvTimersStatus>()
     .bounds(FIXED_REPORT);
 pub(crate) const SET_KV_TIMERS: Doc = Doc::new(Tag::System, "Set the KV and timer switches")
     .body::<KvTimersSwitches>()
-    .returns::<KvTimersSwitches>()
+    .returns::<KvTimersStatus>()
     .bounds(SWITCH_BOUNDS);
 
 #[cfg(test)]

@@ -155,7 +155,6 @@ fn invalid_options_are_rejected() {
             json!({"leaseSeconds": true}),
             json!({"retryLimit": []}),
             json!({"policy": "DropOldest"}),
-            json!({"policy": null}),
             json!({"policy": 1}),
             json!({"windowBuffer": {"ms": 1, "seconds": 2}}),
             json!({"windowBuffer": {"ms": -1}}),

@@ -1,6 +1,7 @@
 //! The OpenAPI document, and the API reference that is generated from it.
 
 mod reference;
+mod variants;
 
 use std::collections::BTreeSet;
 

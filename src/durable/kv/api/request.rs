@@ -20,6 +20,22 @@ use queen_types::limits::{KEY_BYTES_MAX, KV_VALUE_BYTES_MAX};
 
 const OP_NAMES: [&str; 8] =
     ["get", "getMany", "getPrefix", "put", "putIfAbsent", "delete", "incr", "check"];
+/// A client with one type for all operations sends those fields that do not apply as `null`. That
+/// excludes `expect`: a version that the client failed to read must not make a write unconditional.
+const NULLABLE_FIELDS: &[&str] = &[
+    "key",
+    "keys",
+    "prefix",
+    "after",
+    "limit",
+    "keysOnly",
+    "value",
+    "ttlSeconds",
+    "forever",
+    "delta",
+    "min",
+    "max",
+];
 const BATCH_OPS_MAX: usize = 256;
 const TRANSACTION_OPS_MAX: usize = 64;
 const BATCH_KEYS_MAX: usize = 1_024;
@@ -175,7 +191,7 @@ fn decode_action(
     let is_read = name.starts_with("get");
     let expect = if is_read { None } else { expected_version(op, name)? };
     let required = !is_read && op.flag("required")?;
-    op.reject_unknown(fields_of(name))?;
+    op.reject_unknown_unless_null(fields_of(name), NULLABLE_FIELDS)?;
     Ok(KvOp { name, namespace, key, action, expect, required })
 }
 
@@ -218,7 +234,7 @@ pub(super) fn page_request(op: &Operation<'_>) -> Result<PageRequest, ApiError> 
 /// Returns the TTL in microseconds, or `None` for `"forever": true`.
 fn lifetime(op: &Operation<'_>) -> Result<Option<i64>, ApiError> {
     let is_forever = op.raw("forever").is_some_and(|raw| raw.get() == "true");
-    if is_forever == op.raw("ttlSeconds").is_some() {
+    if is_forever == op.non_null("ttlSeconds").is_some() {
         return Err(op.invalid(
             "ttlSeconds",
             "expiry_not_specified",

@@ -37,7 +37,8 @@ pub(crate) struct KvPut {
 
 #[derive(JsonSchema)]
 pub(crate) struct KvCondition {
-    /// The version that the key must have, or 0 if it must not exist.
+    /// The version that the key must have, or 0 if it must not exist. Omit it for an unconditional write: `null` is rejected.
+    #[schemars(with = "u64", default, skip_serializing_if = "Option::is_none")]
     expect: Option<u64>,
     /// Rolls back the whole request if this operation is not applied.
     required: Option<bool>,

@@ -25,8 +25,7 @@ const QUEUE_ENTRIES_MAX: usize = 4;
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "ChangesBody")]
 struct Body {
-    #[serde(default)]
-    entries: Vec<BodyEntry>,
+    entries: Option<Vec<BodyEntry>>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -103,9 +102,10 @@ pub fn partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 }
 
 fn validate(body: Body) -> Result<Vec<Entry>, ApiError> {
-    check_entry_count(body.entries.len())?;
+    let sent = body.entries.unwrap_or_default();
+    check_entry_count(sent.len())?;
     let mut entries = Vec::new();
-    for (index, entry) in body.entries.into_iter().enumerate() {
+    for (index, entry) in sent.into_iter().enumerate() {
         let field = |key| format!("entries[{index}].{key}");
         let cursor = entry.after.as_deref().filter(|cursor| !cursor.is_empty());
         entries.push(Entry {

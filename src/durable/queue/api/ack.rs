@@ -128,6 +128,22 @@ fn decode_batch(body: BodyBytes<'_>) -> Result<Vec<Ack>, ApiError> {
 }
 
 impl AckFields<'_> {
+    /// Whether `key` was sent as `null`.
+    pub(crate) fn is_null(&self, key: &str) -> bool {
+        let is_null = |raw: Option<&RawValue>| raw.is_some_and(|raw| raw.get() == "null");
+        let text = match key {
+            "partitionId" => return is_null(self.partition_id),
+            "defaultRetryLimit" => return is_null(self.default_retry_limit),
+            "transactionId" => &self.transaction_id,
+            "status" => &self.status,
+            "consumerGroup" => &self.group,
+            "leaseId" => &self.lease_id,
+            "error" => &self.error,
+            _ => return false,
+        };
+        matches!(text, Some(None))
+    }
+
     /// Validates the ack. `field_path` expands a key to its full path for error messages.
     pub(crate) fn validate(
         self,

@@ -151,6 +151,21 @@ impl<'a> Item<'a> {
         Item { transaction_id: text, ..self }
     }
 
+    /// Whether `key` was sent as `null`.
+    pub(crate) fn is_null(&self, key: &str) -> bool {
+        let json = match key {
+            "queue" => return matches!(self.queue, Some(None)),
+            "partition" => return matches!(self.partition, Some(None)),
+            "payload" => self.payload.map(|payload| payload.text),
+            "data" => self.data.map(|payload| payload.text),
+            "traceId" => self.trace_id.map(RawValue::get),
+            "ttlMs" => self.ttl_ms.map(RawValue::get),
+            "ttlSeconds" => self.ttl_seconds.map(RawValue::get),
+            _ => None,
+        };
+        json == Some("null")
+    }
+
     pub(crate) fn has_payload(&self) -> bool {
         self.payload.is_some() || self.data.is_some()
     }
@@ -175,13 +190,19 @@ impl<'a> Item<'a> {
         let lacks_payload = !self.has_payload();
         let queue = required(self.queue.flatten(), || field_path("queue"))?;
         let transaction_id = self.transaction_id.flatten().filter(|text| !text.is_empty());
-        if self.payload.is_some() && self.data.is_some() {
-            return Err(ApiError::bad_request(format!(
-                "{} is an alias of payload; send only one",
-                field_path("data")
-            )));
-        }
-        let payload = match self.payload.or(self.data) {
+        let payload = match (self.payload, self.data) {
+            (Some(unset), Some(payload)) | (Some(payload), Some(unset)) if unset.text == "null" => {
+                Some(payload)
+            }
+            (Some(_), Some(_)) => {
+                return Err(ApiError::bad_request(format!(
+                    "{} is an alias of payload; send only one",
+                    field_path("data")
+                )));
+            }
+            (payload, data) => payload.or(data),
+        };
+        let payload = match payload {
             None => default_payload.into(),
             Some(payload) => body.share_or_copy(check_nesting(payload, || field_path("payload"))?),
         };

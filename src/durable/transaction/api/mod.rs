@@ -15,7 +15,7 @@ use crate::queue::api::ack::AckFields;
 use crate::queue::api::push::{Item, items, reject_binary};
 use crate::types::{Command, Transaction, TransactionOp};
 use crate::{kv, timers};
-use queen_api::json::{Fields, NullableText, parse_body, store};
+use queen_api::json::{Fields, Nullable, NullableText, parse_body, store};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, BodyBytes, ErrorKind, ROLLED_BACK, Request, strict_json};
 use queen_auth::Access;
@@ -49,8 +49,8 @@ pub fn transaction(request: &Request<'_>) -> Result<Command, ApiError> {
 #[derive(Default, JsonSchema)]
 #[schemars(rename_all = "camelCase")]
 struct TransactionBody<'a> {
-    #[schemars(default, with = "Vec<schema::TransactionOperation<'a>>")]
-    operations: Option<Vec<Operation<'a>>>,
+    #[schemars(with = "Option<Vec<schema::TransactionOperation<'a>>>")]
+    operations: Option<Option<Vec<Operation<'a>>>>,
     required_leases: Option<Option<Vec<Box<str>>>>,
     #[schemars(with = "Option<Vec<kv::api::schema::KvOperation>>")]
     kv: Option<&'a RawValue>,
@@ -65,7 +65,7 @@ impl<'a> Fields<'a> for TransactionBody<'a> {
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
         let name = Self::KEYS[key];
         match key {
-            0 => store(&mut self.operations, name, map.next_value_seed(items(name))?),
+            0 => store(&mut self.operations, name, map.next_value_seed(Nullable(items(name)))?),
             1 => {
                 let leases = strict_json::next_value(map).map_err(|_| {
                     A::Error::custom(format_args!(
@@ -85,7 +85,7 @@ impl<'a> Fields<'a> for TransactionBody<'a> {
 #[derive(Default)]
 struct Operation<'a> {
     kind: Option<Option<Cow<'a, str>>>,
-    items: Option<Vec<Item<'a>>>,
+    items: Option<Option<Vec<Item<'a>>>>,
     item: Item<'a>,
     ack: AckFields<'a>,
     /// The keys that were present, one bit per index in `KEYS`.
@@ -111,6 +111,7 @@ impl<'a> Fields<'a> for Operation<'a> {
         "consumerGroup",
         "leaseId",
         "error",
+        "defaultRetryLimit",
     ];
 
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
@@ -119,7 +120,7 @@ impl<'a> Fields<'a> for Operation<'a> {
         let position = |keys: &[&str]| keys.iter().position(|known| *known == name);
         match name {
             "type" => store(&mut self.kind, name, map.next_value_seed(NullableText(name))?),
-            "items" => store(&mut self.items, name, map.next_value_seed(items(name))?),
+            "items" => store(&mut self.items, name, map.next_value_seed(Nullable(items(name)))?),
             // Pushes and acks share `transactionId`; it is stored with the ack fields.
             _ => match (position(AckFields::KEYS), position(Item::KEYS)) {
                 (Some(key), _) => self.ack.read(key, map),
@@ -130,14 +131,14 @@ impl<'a> Fields<'a> for Operation<'a> {
     }
 
     fn nested_items(&self) -> usize {
-        self.items.as_ref().map_or(0, Vec::len)
+        self.items.iter().flatten().map(Vec::len).sum()
     }
 }
 
 fn decode(request: &Request<'_>) -> Result<Transaction, ApiError> {
     let body = request.body;
     let fields: TransactionBody<'_> = parse_body(body).map_err(ApiError::bad_request)?;
-    let operations = fields.operations.unwrap_or_default();
+    let operations = fields.operations.flatten().unwrap_or_default();
     let kv = decode_array(fields.kv, kv::api::request::in_transaction)?;
     let timers =
         decode_array(fields.timers, |array| timers::api::schedule::in_transaction(array, request))?;
@@ -182,14 +183,23 @@ impl<'a> Operation<'a> {
     /// Returns a key that belongs to another form of operation.
     fn misplaced_key(&self) -> Option<&'static str> {
         let allowed = match self.kind.as_ref()?.as_deref()? {
-            "push" if self.items.is_some() => &["items"],
+            "push" if matches!(self.items, Some(Some(_))) => &["items"],
             "push" => Item::KEYS,
             "ack" => AckFields::KEYS,
             _ => return None,
         };
         let present =
             Self::KEYS.iter().enumerate().filter(|(index, _)| self.present & (1 << index) != 0);
-        present.map(|(_, key)| *key).find(|key| *key != "type" && !allowed.contains(key))
+        let mut keys = present.map(|(_, key)| *key);
+        keys.find(|key| *key != "type" && !allowed.contains(key) && !self.is_null(key))
+    }
+
+    /// Whether `key` was sent as `null`, as by a client with one type for all operations.
+    fn is_null(&self, key: &str) -> bool {
+        match key {
+            "items" => matches!(self.items, Some(None)),
+            _ => self.ack.is_null(key) || self.item.is_null(key),
+        }
     }
 
     /// Validates the operation and appends it to `validated`, one entry per pushed item or ack.
@@ -207,7 +217,7 @@ impl<'a> Operation<'a> {
                 field_path(key)
             )));
         }
-        match (self.kind.flatten().as_deref(), self.items) {
+        match (self.kind.flatten().as_deref(), self.items.flatten()) {
             (Some("push"), Some(items)) => {
                 for (index, item) in items.into_iter().enumerate() {
                     let field_path = |field: &str| field_path(&format!("items[{index}].{field}"));
@@ -327,7 +337,8 @@ mod tests {
         for (body, expected) in [
             ("", "a JSON body is required"),
             ("{}", "at least one push or ack"),
-            (r#"{"operations":null}"#, "an array as operations"),
+            (r#"{"operations":null}"#, "at least one push or ack"),
+            (r#"{"operations":5}"#, "an array as operations"),
             (r#"{"operations":[]}"#, "at least one push or ack"),
             (r#"{"operations":[{"type":"push","items":[]}]}"#, "at least one"),
             (r#"{"operations":[5]}"#, "an object as an operation"),

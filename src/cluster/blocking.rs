@@ -23,7 +23,7 @@ impl Cluster {
         let state = self.state().clone();
         let (leader, view) =
             state.remote_leader(log_group).ok_or_else(|| io::Error::other(NO_LEADER))?;
-        let (mut stream, _) = handshake::dial(leader, view, CONNECT_TIMEOUT)?;
+        let mut stream = handshake::dial(leader, view, CONNECT_TIMEOUT)?;
         stream.socket.set_read_timeout(Some(SILENCE_TIMEOUT))?;
         stream.socket.set_write_timeout(Some(SILENCE_TIMEOUT))?;
         let request = PeerRequest { payload, waited_ms: 0, connection: 0 };
@@ -43,7 +43,7 @@ pub(super) fn fetch_status(
     current: &View,
     timeout: Duration,
 ) -> io::Result<PeerStatus> {
-    let (mut stream, _) = handshake::dial(peer, current, timeout)?;
+    let mut stream = handshake::dial(peer, current, timeout)?;
     stream.socket.set_read_timeout(Some(timeout))?;
     let deadline = Instant::now() + timeout;
     match call(&mut stream, &Frame::GetView, || Instant::now() < deadline)? {

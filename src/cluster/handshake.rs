@@ -1,15 +1,15 @@
 //! Upgrades an HTTP connection to a peer link, with mutual proof of the cluster secret.
 //!
 //! ```text
-//! dialer    GET /internal/v1/peer, upgrade: its versions, x-queen-peer: hex(nonce A, MAC("hello", A))
-//! listener  101 Switching Protocols, then the highest common version, nonce B, MAC("accept", A, B)
+//! dialer    GET /internal/v1/peer, upgrade: its version, x-queen-peer: hex(nonce A, MAC("hello", A))
+//! listener  101 Switching Protocols, then the same version, nonce B, MAC("accept", A, B)
 //! dialer    MAC("confirm", A, B)
 //! ```
 //!
-//! Every MAC is an HMAC-SHA256 that also covers the versions sent so far, which prevents a downgrade,
-//! and the listener's incarnation (the id of its current run), so another process at the same address
-//! fails the handshake. The first MAC can be replayed; it only keeps unauthenticated clients from
-//! upgrading a connection and so escaping the limits of the HTTP server.
+//! Every MAC is an HMAC-SHA256 that also covers the version, and the listener's incarnation (the id
+//! of its current run), so another process at the same address fails the handshake. The first MAC
+//! can be replayed; it only keeps unauthenticated clients from upgrading a connection and so
+//! escaping the limits of the HTTP server.
 //!
 //! With TLS, the last two MACs also cover the session's channel binding. That rules out a man in
 //! the middle, so the dialer need not verify the certificate. Without TLS, later traffic is neither
@@ -17,7 +17,6 @@
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
-use std::ops::RangeInclusive;
 use std::sync::{Once, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -48,25 +47,20 @@ const SWITCHING_PROTOCOLS: &[u8] =
 const NONCE_BYTES: usize = 16;
 const MAC_BYTES: usize = 32;
 
-/// The versions of the peer protocol that this broker supports. A release that adds a message raises
-/// the end, and keeps the version of the previous release (docs/internals/contributing.md).
-const VERSIONS: RangeInclusive<u16> = 4..=4;
+/// The version of the peer protocol. Brokers of different versions do not link, so a release that
+/// changes it needs a full stop (docs/internals/contributing.md).
+const VERSION: u16 = 4;
 
 static KNOWN_ADDRESSES: KnownAddresses = KnownAddresses::new();
 
-/// Lists `versions` as the value of an `upgrade` header.
-fn offer(versions: RangeInclusive<u16>) -> String {
-    Vec::from_iter(versions.map(|version| format!("queen-peer/{version}"))).join(", ")
-}
-
-fn highest_common(offer: &str, versions: RangeInclusive<u16>) -> Option<u16> {
-    let parse = |protocol: &str| protocol.trim().strip_prefix("queen-peer/")?.parse().ok();
-    offer.split(',').filter_map(parse).filter(|version| versions.contains(version)).max()
+/// The value of the dialer's `upgrade` header.
+fn protocol() -> String {
+    format!("queen-peer/{VERSION}")
 }
 
 impl Cluster {
     /// Checks a request for [`PEER_PATH`](super::PEER_PATH). Returns `None` unless it was signed
-    /// with the cluster secret for this incarnation, and offers a supported version.
+    /// with the cluster secret for this incarnation, and names this broker's protocol version.
     pub fn authenticate(&self, head: &Head<'_>) -> Option<Handshake> {
         Handshake::from_hello(&self.state().view.as_ref()?.secret, &self.incarnation, head)
     }
@@ -75,32 +69,24 @@ impl Cluster {
 /// A handshake in progress.
 pub struct Handshake {
     key: hmac::Key,
-    /// The offer, the listener's incarnation, and the nonces and the chosen version so far.
+    /// The protocol, the listener's incarnation, and the nonces and version sent so far.
     transcript: Vec<u8>,
     pub(super) dialer: PeerSlot,
-    /// The version of the link, or 0 until it is chosen.
-    pub(super) version: u16,
 }
 
 impl Handshake {
     fn new(
         secret: &Secret,
-        offer: &str,
+        protocol: &str,
         listener: &str,
         dialer: BrokerNumber,
         nonce: &[u8],
     ) -> Handshake {
         Handshake {
             key: hmac::Key::new(hmac::HMAC_SHA256, &secret.0),
-            transcript: [format!(" {offer} {listener} ").as_bytes(), nonce].concat(),
+            transcript: [format!(" {protocol} {listener} ").as_bytes(), nonce].concat(),
             dialer: PeerSlot::of(dialer),
-            version: 0,
         }
-    }
-
-    fn choose(&mut self, version: u16) {
-        self.version = version;
-        self.transcript.extend(version.to_be_bytes());
     }
 
     fn sign(&self, label: &str) -> hmac::Tag {
@@ -123,34 +109,35 @@ impl Handshake {
         let (nonce, mac) = hello.split_at_checked(NONCE_BYTES)?;
         let dialer =
             head.field(BROKER_HEADER).and_then(|text| str::from_utf8(text).ok()?.parse().ok());
-        let offered = str::from_utf8(head.field("upgrade")?).ok()?;
-        let mut handshake =
-            Handshake::new(secret, offered, incarnation, dialer.unwrap_or_default(), nonce);
+        let dialer_protocol = str::from_utf8(head.field("upgrade")?).ok()?;
+        let handshake =
+            Handshake::new(secret, dialer_protocol, incarnation, dialer.unwrap_or_default(), nonce);
         handshake.verify("hello", mac).ok()?;
-        let Some(version) = highest_common(offered, VERSIONS) else {
+        if dialer_protocol != protocol() {
             // The peer retries for as long as it runs.
             static LOGGED: Once = Once::new();
             LOGGED.call_once(|| {
                 tracing::error!(
-                    "rejecting links from a broker that supports {offered}, because this one \
-                     supports only {}. Upgrade one release at a time, or stop all brokers first",
-                    offer(VERSIONS)
+                    "rejecting links from a broker that speaks {dialer_protocol}, because this one \
+                     speaks {}. Stop all brokers, and start them with the same release",
+                    protocol()
                 );
             });
             return None;
-        };
-        handshake.choose(version);
+        }
         Some(handshake)
     }
 
     /// Completes the listener's side.
     pub(super) async fn accept(mut self, stream: &Stream) -> io::Result<()> {
+        let version = VERSION.to_be_bytes();
         let nonce = random::<NONCE_BYTES>();
+        self.transcript.extend(version);
         self.transcript.extend(nonce);
         if let Some(tls) = stream.tls() {
             self.transcript.extend(tls.channel_binding()?);
         }
-        let (version, proof) = (self.version.to_be_bytes(), self.sign("accept"));
+        let proof = self.sign("accept");
         let response = [SWITCHING_PROTOCOLS, &version, &nonce, proof.as_ref()].concat();
         stream.write_all(response[..].into()).await.0?;
         let mut mac = BytesMut::with_capacity(MAC_BYTES);
@@ -168,18 +155,18 @@ impl Handshake {
 }
 
 /// Connects to `peer` and runs the dialer's side. May block for a name lookup, and then for up to
-/// `timeout` per step. Returns the connection and its protocol version.
+/// `timeout` per step.
 pub(super) fn dial(
     peer: &BrokerInfo,
     view: &View,
     timeout: Duration,
-) -> io::Result<(BlockingStream, u16)> {
+) -> io::Result<BlockingStream> {
     let socket = match KNOWN_ADDRESSES.get(peer) {
         Some(address) => TcpStream::connect_timeout(&address, timeout),
         None => connect(peer.address.trim_start_matches(TLS_PREFIX).to_socket_addrs()?, timeout),
     };
     let result = socket.and_then(|socket| upgrade(socket, peer, view, timeout));
-    let address = result.as_ref().ok().and_then(|(stream, _)| stream.socket.peer_addr().ok());
+    let address = result.as_ref().ok().and_then(|stream| stream.socket.peer_addr().ok());
     KNOWN_ADDRESSES.set(peer, address);
     result
 }
@@ -189,7 +176,7 @@ fn upgrade(
     peer: &BrokerInfo,
     view: &View,
     timeout: Duration,
-) -> io::Result<(BlockingStream, u16)> {
+) -> io::Result<BlockingStream> {
     let tls_address = peer.address.strip_prefix(TLS_PREFIX);
     let address = tls_address.unwrap_or(&peer.address);
     socket.set_nodelay(true)?;
@@ -199,13 +186,13 @@ fn upgrade(
 
     let nonce = random::<NONCE_BYTES>();
     let broker = view.placement.local.unwrap_or_default();
-    let offer = offer(VERSIONS);
-    let mut handshake = Handshake::new(&view.secret, &offer, &peer.incarnation, broker, &nonce);
+    let protocol = protocol();
+    let mut handshake = Handshake::new(&view.secret, &protocol, &peer.incarnation, broker, &nonce);
     let hello = [&nonce, handshake.sign("hello").as_ref()].concat();
     let hello: String = hello.iter().map(|byte| format!("{byte:02x}")).collect();
     let request = format!(
-        "GET {PEER_PATH} HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: {offer}\r\n\
-         {HEADER}: {hello}\r\n{BROKER_HEADER}: {broker}\r\n\r\n"
+        "GET {PEER_PATH} HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\n\
+         upgrade: {protocol}\r\n{HEADER}: {hello}\r\n{BROKER_HEADER}: {broker}\r\n\r\n"
     );
     stream.write_all(request.as_bytes())?;
 
@@ -215,13 +202,14 @@ fn upgrade(
              incompatible release",
         ));
     }
-    handshake.choose(u16::from_be_bytes(read(&mut stream)?));
+    // A listener of another version has already rejected the request.
+    handshake.transcript.extend(read::<{ size_of::<u16>() }>(&mut stream)?);
     handshake.transcript.extend(read::<NONCE_BYTES>(&mut stream)?);
     handshake.transcript.extend(stream.channel_binding()?.iter().flatten());
     handshake.verify("accept", &read::<MAC_BYTES>(&mut stream)?)?;
     stream.write_all(handshake.sign("confirm").as_ref())?;
     stream.socket.set_read_timeout(None)?;
-    Ok((stream, handshake.version))
+    Ok(stream)
 }
 
 /// Whether [`dial`] succeeds, if the name lookup is also limited to `timeout`.
@@ -264,18 +252,5 @@ fn read<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
             Err(io::ErrorKind::TimedOut.into())
         }
         result => result.map(|()| bytes),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn both_ends_choose_the_highest_common_version() {
-        for (other, expected) in [(4..=9, Some(9)), (9..=12, Some(10)), (4..=7, None)] {
-            assert_eq!(highest_common(&offer(8..=10), other.clone()), expected);
-            assert_eq!(highest_common(&offer(other), 8..=10), expected);
-        }
     }
 }

@@ -247,7 +247,7 @@ impl Inbound {
 
     async fn serve(self: &Rc<Self>, socket: Stream, handshake: Handshake) -> io::Result<()> {
         let dialer = handshake.dialer;
-        let link = Link::new(socket, self.host.budgets(), dialer, handshake.version)?;
+        let link = Link::new(socket, self.host.budgets(), dialer)?;
         handshake.accept(link.stream()).await?;
         let peer = Peer::new(link);
         let generation = dialer.link_generation(self.next_link.replace(self.next_link.get() + 1));
@@ -426,7 +426,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let stream = Stream::from_std(socket).unwrap();
-        let peer = Peer::new(Link::new(stream, host.budgets(), PeerSlot::of(1), 4).unwrap());
+        let peer = Peer::new(Link::new(stream, host.budgets(), PeerSlot::of(1)).unwrap());
         let cluster = Arc::new(Cluster::new(String::new(), LogGroups(1)));
         let inbound = Inbound::new(0, cluster, Rc::clone(host) as _);
         inbound.peers.borrow_mut().insert(0, Rc::clone(&peer));

@@ -61,8 +61,6 @@ pub(super) struct Link {
     /// Counts the unsent replies to calls.
     responses: BufferBudget,
     peer: PeerSlot,
-    /// The negotiated protocol version. A frame of a later one would close the link.
-    pub(super) version: u16,
     wake_writer: Notify,
     /// Time since the last input. It is advanced per ping rather than by the clock, so a pause of
     /// this process does not count.
@@ -82,7 +80,6 @@ impl Link {
         stream: Stream,
         budgets: BufferBudgets,
         peer: PeerSlot,
-        version: u16,
     ) -> io::Result<Rc<Link>> {
         // Small frames cannot overtake the megabytes that a socket would otherwise buffer.
         stream.limit_unsent(2 * CHUNK_BYTES as u32);
@@ -95,7 +92,6 @@ impl Link {
             requests: budgets.requests,
             responses: budgets.responses,
             peer,
-            version,
             wake_writer: Notify::new(),
             silence: Cell::default(),
             last_input: Cell::new(runtime::now()),

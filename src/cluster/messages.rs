@@ -47,11 +47,6 @@ impl MessageLink {
         MessageLink { id, broker: broker.and_then(BrokerInfo::identity), link: Rc::clone(link) }
     }
 
-    /// The negotiated protocol version. A message of a later one would close the link.
-    pub fn version(&self) -> u16 {
-        self.link.version
-    }
-
     /// Queues a message. It may overtake large ones, unless they have the same `order_key`.
     pub fn send(&self, order_key: u32, tenant: Option<TenantId>, fields: Bytes, body: Bytes) {
         self.link.send_ordered(order_key, tenant, &Frame::Message { fields, body });

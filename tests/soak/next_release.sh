@@ -1,8 +1,5 @@
 #!/usr/bin/env bash
-# Builds a copy of this tree with one more peer message and one more column, and checks an upgrade
-# to that copy and back.
-#
-# With SEND_TO_OLD_PEERS=1, the copy ignores the versions of its links, and the check must fail.
+# Builds a copy of this tree with one more column, and checks an upgrade to that copy and back.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 source tuning/prerequisites.sh
@@ -27,20 +24,6 @@ edit() {
   if cmp -s "$1" "$1.before"; then say "this edit no longer applies to $1: $2" && exit 1; fi
 }
 
-version=$(($(sed -En 's/^const VERSIONS.*=([0-9]+);/\1/p' src/cluster/handshake.rs) + 1))
-edit src/cluster/handshake.rs "/^const VERSIONS/ s/[0-9]+;/$version;/"
-edit src/messaging/message.rs '/^pub enum Message /,/^}/ s/^}/Greeting }/'
-edit src/messaging/message.rs 's/Message::Census\(_\)/& | Message::Greeting/'
-edit src/messaging/lib.rs 's/Message::Census\(_\)/& | Message::Greeting/'
-edit src/messaging/lib.rs '/&Message::Census\(report\) =>/ i Message::Greeting => return eprintln!("received a greeting"),'
-# Only the end that has opened a link may send the first message; see `LinkEvent::Opened`.
-edit src/server/request/links.rs "/LinkEvent::Opened\(sender\) => \{/ a \
-  let may_send = sender.version() >= $version || std::env::var_os(\"SEND_TO_OLD_PEERS\").is_some(); \
-  if may_send && sender.broker.is_some() { \
-    let (fields, body) = Message::Greeting.encode(runtime::now()); \
-    sender.send(0, None, fields, body); \
-  }"
-
 column="ALTER TABLE queen.durable_cursor ADD later integer NOT NULL DEFAULT 0;"
 echo "$column" >>src/postgres/schema/tables.sql
 edit src/postgres/schema/mod.rs \
@@ -50,7 +33,6 @@ edit src/postgres/schema/mod.rs \
 new_broker=$dir/target/release/queen
 
 bash "$sources/tests/soak/run.sh" --broker "$new_broker" --old-broker "$old_broker" --logs .
-for text in "migrating the database schema" "received a greeting"; do
-  grep -c "$text" broker-*.log || { say "no broker has logged: $text" && exit 1; }
-done
+text="migrating the database schema"
+grep -c "$text" broker-*.log || { say "no broker has logged: $text" && exit 1; }
 tests/upgrade.py "$old_broker" "$new_broker"

@@ -39,13 +39,9 @@ impl<'a> Dialer<'a> {
     }
 
     fn send_hello(&self) -> Client {
-        self.send_hello_with_offer(self.protocol)
-    }
-
-    fn send_hello_with_offer(&self, offer: &str) -> Client {
         let hello = NONCE.into_iter().chain(self.mac("hello", &[]));
         let hello: String = hello.map(|byte| format!("{byte:02x}")).collect();
-        let client = self.broker.plain_client().with_header("upgrade", offer);
+        let client = self.broker.plain_client().with_header("upgrade", self.protocol);
         let mut client = client.with_header("x-queen-peer", &hello);
         client.send("GET", PEER_PATH, None);
         client
@@ -112,24 +108,15 @@ fn peers_without_the_secret_are_rejected() {
 }
 
 #[test]
-fn later_release_gets_the_common_version_unless_its_offer_was_altered() {
-    const RESPONSE: u8 = 2;
+fn peer_of_another_version_is_rejected_and_logged() {
     let pair = Pair::start();
-    let protocol = "queen-peer/3, queen-peer/4, queen-peer/999";
-    let dialer = Dialer { protocol, ..Dialer::new(&pair.leader, &pair.database) };
-    assert_eq!(next_tag(&dialer.send(&request(b""))), Some(RESPONSE));
-    dialer.send_hello_with_offer("queen-peer/4").read().expect(403);
-}
-
-#[test]
-fn peer_without_a_common_version_is_rejected_and_logged() {
-    let pair = Pair::start();
-    let old = || Dialer { protocol: "queen-peer/2", ..Dialer::new(&pair.leader, &pair.database) };
-    let stranger = Dialer { protocol: "queen-peer/1", secret: vec![0; 32], ..old() };
-    for dialer in [stranger, old()] {
-        dialer.send_hello().read().expect(403);
+    let dialer = |protocol| Dialer { protocol, ..Dialer::new(&pair.leader, &pair.database) };
+    // Only the first rejection is logged, so a client without the secret must not cause it.
+    Dialer { secret: vec![0; 32], ..dialer("queen-peer/1") }.send_hello().read().expect(403);
+    for protocol in ["queen-peer/5", "queen-peer/3", "queen-peer/4, queen-peer/5"] {
+        dialer(protocol).send_hello().read().expect(403);
     }
-    let error = "supports queen-peer/2, because this one supports only queen-peer/4";
+    let error = "speaks queen-peer/5, because this one speaks queen-peer/4. Stop all brokers";
     eventually("the versions are logged", || pair.leader.output().contains(error));
 }
 

@@ -1,4 +1,4 @@
-//! JSON of release 0.5.0, which may gain optional fields but must keep these.
+//! JSON that brokers exchange or store. It may gain optional fields, but must keep these.
 
 use serde_json::{Value, json};
 

@@ -18,7 +18,7 @@ QUEUE_KINDS = ["inbox", "rooms", "presence", "caches", "visitors", "unread"]
 EVENT_KINDS = ["event push", "event pop"]
 JOB_KINDS = ["pushed", "leased", "worked", "acked", "retry", "step", "attempt"]
 CACHE_KINDS = ["invalidated", "cleared", "evicted"]
-OTHER_KINDS = ["ran", "broken", "hung", "publish", "message", "gap", "gaps_rejected", "event", "lane", "anomaly"]
+OTHER_KINDS = ["ran", "broken", "hung", "publish", "message", "gap", "event", "lane", "anomaly"]
 NOT_RUN = {"no_responders", "service_overloaded", "unavailable"}
 MAY_HAVE_RUN = {"worker_lost", "timeout", "outcome_unknown"}
 AFTER_MOVE = ("no reply", "not delivered", "disconnected", "503")
@@ -36,15 +36,14 @@ STALL_S = 45
 # A broken worker may get this share of each window of calls. If it is not avoided, it gets most.
 BROKEN_SHARE_MAX = 0.2
 BROKEN_WINDOW_CALLS = 250
-# The periods that excuse each anomaly of deploys.py. A planned stop excuses none, unless a broker runs 0.7.3: that
-# release invents empty responses when it stops, spools its pushes, and does not end a pop for a stopping peer.
+# The periods that excuse each anomaly of deploys.py. A planned stop excuses none.
 # A broker that joins takes over a log group, whose old leader spools its pushes and rejects other requests.
 FAULTS = {"kill", "cut", "isolate", "partition"}
 EXCUSES = {
-    "lost": {*FAULTS, "stop beside 0.7.3"},
-    "reordered": {*FAULTS, "stop beside 0.7.3", "join"},
-    "error": {*FAULTS, "stop beside 0.7.3", "join"},
-    "spin": {"stop beside 0.7.3"},
+    "lost": FAULTS,
+    "reordered": {*FAULTS, "join"},
+    "error": {*FAULTS, "join"},
+    "spin": set(),
     "repeated": set(),
 }
 
@@ -108,7 +107,6 @@ class Checker:
         # The queue, key and start of each accepted push, and when the cluster was next complete.
         self.unsettled_keys, self.settled_keys = [], collections.deque()
         self.periods = []  # The name and start of each fault, stop and join, and the end of its effects.
-        self.is_upgraded = False  # Whether all brokers run the new release.
         self.handlers = {kind: functools.partial(self.on_call, kind) for kind in CALL_KINDS}
         self.handlers |= {kind: functools.partial(self.on_queue, kind) for kind in QUEUE_KINDS + EVENT_KINDS}
         for kind in JOB_KINDS + CACHE_KINDS + OTHER_KINDS:
@@ -256,17 +254,9 @@ class Checker:
         self.owed_gaps.pop((client, topic), None)
         self.missing.pop((client, topic), None)
 
-    def on_gaps_rejected(self, client, queue):
-        """Release 0.5.0 reports no gaps, so only a move explains a loss before the next messages."""
-        self.totals["gaps rejected", language(client)] += 1
-        if self.is_upgraded:
-            self.violation(f"an upgraded cluster rejected the gaps=true of {client}")
-        if self.now < self.moved_at + RECOVERY_S:
-            self.on_gap(client, queue)
-
     def on_event(self, client, queue, id):
         """A stopping broker requeues the messages of the pops that it has relayed, so those can be late.
-        An owner of 0.6.0 gives no gap after that of the move, so this accepts one from before the loss."""
+        The time of a loss is unknown here, so any gap since the previous message counts; see `check_caches`."""
         self.succeed(client, "event", queue)
         if (client, id) in self.events:
             self.violation(f"{client} received {id} twice")

@@ -46,7 +46,7 @@ async def push_steps(client, lane):
     """Pushes each job again after its commit. The broker must deduplicate that push."""
     n = 0
     while not stopping.is_set():
-        # `attempt` can omit a delivery, so a job fails up to three times. Release 0.5.0 allows no more.
+        # `attempt` can omit a delivery, so a job fails up to three times.
         key, payload = f"{name}/{lane}/{n}", {"failures": n % 3}
         await client.push("steps", payload, key=key)
         record("step", lane, key)
@@ -79,13 +79,7 @@ async def push_events(client, queue):
 
 async def pop_events(client, queue):
     query = f"queue={queue}&group={name}&batch=100&wait=true&timeout=1000&autoAck=true&gaps=true"
-    try:
-        popped = await client.http("GET", f"/api/v1/ephemeral/pop?{query}")
-    except QueenError as error:
-        if error.status != 400:
-            raise
-        popped = {"messages": await client.ephemeral.pop(queue, group=name, batch=100, wait=1, auto_ack=True)}
-        record("gaps_rejected", queue)
+    popped = await client.http("GET", f"/api/v1/ephemeral/pop?{query}")
     if popped.get("gap"):
         record("gap", queue)
     for message in popped["messages"]:

@@ -81,7 +81,6 @@ class Soak:
         self.history = open(self.dir / "history", "ab")
         self.checker = Checker(self.dir / "history", self.violation)
         self.children, self.brokers, self.clients = [], {}, {}
-        self.runs_0_7_3 = {}  # By the index of a broker.
         self.log_offsets = collections.Counter()
         self.numbers = itertools.count()
         self.samples = collections.defaultdict(list)
@@ -129,8 +128,6 @@ class Soak:
         own["PG_HOST"] = self.network.database_directory(index)
         env = os.environ | BROKER_ENV | own | {"QUEEN_BIND_ADDR": self.network.address(index)}
         self.brokers[index] = self.spawn(name, [*self.network.command_prefix(index), self.executable], env=env)
-        is_old = self.executable == self.options.old_broker
-        self.runs_0_7_3[index] = is_old and b" 0.7.3" in subprocess.check_output([self.executable, "--version"])
         deadline = time.monotonic() + 60
         with self.checker.period("join"):
             while True:
@@ -151,11 +148,11 @@ class Soak:
         lanes = OTHER_LANES.get(language.removeprefix("old_"), LIBRARY_LANES)
         self.checker.progress[self.start_client(language)] = dict.fromkeys(lanes, time.monotonic())
 
-    def wait_for_exit(self, name, process, statuses=(0,)):
+    def wait_for_exit(self, name, process):
         deadline = time.monotonic() + EXIT_TIMEOUT_S
         while process.poll() is None and time.monotonic() < deadline:
             yield 0.1
-        if process.returncode not in statuses:
+        if process.returncode != 0:
             self.violation(f"{name} did not stop cleanly: status {process.returncode}")
             process.kill()
 
@@ -169,11 +166,9 @@ class Soak:
 
     def stop_broker(self, index):
         process = self.brokers.pop(index)
-        # A forwarded fetch keeps a broker of 0.7.3 up until its watchdog ends it.
-        statuses = (0, 75) if self.runs_0_7_3[index] else (0,)
-        with self.checker.period("stop beside 0.7.3" if any(self.runs_0_7_3.values()) else "stop"):
+        with self.checker.period("stop"):
             process.terminate()
-            yield from self.wait_for_exit(f"broker {index}", process, statuses)
+            yield from self.wait_for_exit(f"broker {index}", process)
 
     def kill(self, victim, process):
         process.kill()
@@ -427,8 +422,6 @@ class RollingUpgrade(Soak):
 
     def client_commands(self, sources, rust_client):
         commands = super().client_commands(sources, rust_client)
-        # An owner of 0.6.0 does not give the gaps that this client needs.
-        del commands["caches"]
         for language, script in [("python", "queues.py"), ("javascript", "queues.mjs")]:
             *interpreter, _ = commands[language]
             commands[f"{language}_queues"] = [*interpreter, ROOT / "tests/soak" / script, sources]
@@ -458,24 +451,19 @@ class RollingUpgrade(Soak):
                 yield 0.2
             yield 0
 
-    def stay_upgraded(self):
-        self.checker.is_upgraded = True
-        yield RECOVERY_S
-        # Nothing is excused in these stops.
-        yield from self.roll_brokers(self.executable)
-        self.checker.is_upgraded = False
-
     def run(self):
         options = self.options
         old_clients = self.client_commands(options.old_sources, options.old_rust_client)
-        del old_clients["deploys"]
+        # One of each suffices.
+        del old_clients["caches"], old_clients["deploys"]
         self.commands |= {f"old_{language}": command for language, command in old_clients.items()}
         self.executable = options.old_broker
         for step in [
             self.start_all(clients_per_language=1),
             self.wait_for_progress(),
             self.roll_brokers(options.broker),
-            self.stay_upgraded(),
+            # In this round, all brokers run the new release.
+            self.roll_brokers(options.broker),
             self.roll_brokers(options.old_broker),
             self.stop_all(),
         ]:

@@ -165,7 +165,6 @@ fn pops_wait_as_usual_while_a_call_keeps_the_broker_up() {
     assert!(Message::all(&relayed.read()).is_empty());
 }
 
-/// A leader of 0.7.3 does not end a pop either.
 #[test]
 fn long_polls_without_a_response_get_429() {
     in_parallel(&[true, false], |&is_sent| {

@@ -73,7 +73,7 @@ impl<S: Shards> Catalog<S> {
                 self.commit(batch);
                 self.commit(second_half);
             }
-            DbError::Statement { reason, retryable: false } => {
+            DbError::Statement { reason, retryable: false, .. } => {
                 let removal = matches!(batch[0].op, CatalogOp::Remove(_));
                 self.queue
                     .shards

@@ -135,7 +135,7 @@ impl DiskReserve {
         if self.admit(dead_bytes) && (writes.segments.is_empty() || self.admits_replay()) {
             return Ok(());
         }
-        Err(DbError::Statement { reason: DISK_FULL.to_owned(), retryable: true })
+        Err(DbError::Statement { reason: DISK_FULL.to_owned(), retryable: true, sqlstate: None })
     }
 
     pub(crate) fn is_full(&self) -> bool {

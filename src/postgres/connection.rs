@@ -255,6 +255,7 @@ async fn try_connect(
     }
 }
 
+/// The driver reveals a TLS error only by its wording, which `ssl_modes_match_libpq` tests.
 fn cause_of(err: &Error) -> Cause {
     let source = std::error::Error::source(err).and_then(|source| source.downcast_ref());
     if source.is_some_and(|source: &io::Error| source.kind() == io::ErrorKind::TimedOut) {

@@ -3,7 +3,7 @@
 use std::error::Error as _;
 
 use tokio_postgres::Error;
-use tokio_postgres::error::DbError as ServerError;
+use tokio_postgres::error::{DbError as ServerError, SqlState};
 
 /// A failed database operation. Messages never contain passwords or the server's address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -26,6 +26,8 @@ pub enum DbError {
         /// Whether the cause is transient, such as a full disk, a read-only server or a lock
         /// timeout.
         retryable: bool,
+        /// `None` unless the server has reported the error.
+        sqlstate: Option<SqlState>,
     },
 }
 
@@ -43,8 +45,7 @@ impl DbError {
 
     /// Whether the statement failed because the server has no disk space left.
     pub fn is_disk_full(&self) -> bool {
-        // `error_text` appends the code.
-        matches!(self, DbError::Statement { reason, .. } if reason.ends_with("(SQLSTATE 53100)"))
+        matches!(self, DbError::Statement { sqlstate: Some(SqlState::DISK_FULL), .. })
     }
 
     pub fn connection(reason: impl Into<String>) -> DbError {
@@ -65,20 +66,21 @@ impl DbError {
         let reason = error_text(error);
         let Some(server_error) = error.as_db_error() else {
             // An encoding error means that nothing was sent. Any other client error is fatal to the
-            // connection.
+            // connection. The driver hides the kind, so `sessions::errors` tests its wording.
             let unsent = error.to_string().contains("error encoding")
                 || error.to_string().contains("error serializing");
             return if unsent {
-                DbError::Statement { reason, retryable: false }
+                DbError::Statement { reason, retryable: false, sqlstate: None }
             } else {
                 DbError::Connection { reason }
             };
         };
+        let sqlstate = Some(server_error.code().clone());
         match classify(server_error.code().code()) {
             Kind::Connection => DbError::Connection { reason },
             _ if is_fatal(server_error) => DbError::Connection { reason },
-            Kind::Transient => DbError::Statement { reason, retryable: true },
-            Kind::Statement => DbError::Statement { reason, retryable: false },
+            Kind::Transient => DbError::Statement { reason, retryable: true, sqlstate },
+            Kind::Statement => DbError::Statement { reason, retryable: false, sqlstate },
         }
     }
 }

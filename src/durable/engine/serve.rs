@@ -200,12 +200,12 @@ impl Engine {
         let result = match outcome {
             RequestOutcome::Done(None) => return,
             RequestOutcome::Done(Some(result)) => result,
-            RequestOutcome::Failed(DbError::Statement { reason, retryable: false })
+            RequestOutcome::Failed(DbError::Statement { reason, retryable: false, .. })
                 if is_replay =>
             {
                 Ok(Reply::SpoolReplayed(SpoolReplayResult::Rejected(reason)))
             }
-            RequestOutcome::Failed(DbError::Statement { reason, retryable: false }) => {
+            RequestOutcome::Failed(DbError::Statement { reason, retryable: false, .. }) => {
                 Err(RequestError::DurableFailed { reason })
             }
             RequestOutcome::Failed(error) | RequestOutcome::Unknown(error) if is_own_replay => {

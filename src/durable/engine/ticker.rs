@@ -83,7 +83,7 @@ impl Ticker {
         }
         *next_due_us = 0;
         self.not_before_us = now_us + RETRY_US;
-        if let RequestOutcome::Failed(DbError::Statement { reason, retryable: false }) = outcome
+        if let RequestOutcome::Failed(DbError::Statement { reason, retryable: false, .. }) = outcome
             && !was_rejection
         {
             // Smaller steps isolate the row that PostgreSQL rejects, so that it alone is postponed.

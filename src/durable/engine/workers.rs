@@ -160,7 +160,11 @@ impl Worker {
             // Nothing has been sent, so a failure to connect is not an unknown outcome.
             let store = self.term.connect(&mut storage).map_err(|error| match error {
                 DbError::Fenced => error,
-                _ => DbError::Statement { reason: error.to_string(), retryable: true },
+                _ => DbError::Statement {
+                    reason: error.to_string(),
+                    retryable: true,
+                    sqlstate: None,
+                },
             });
             // Sending fails only after the term has ended.
             match job.run(store.map(|store| store as &mut dyn Store)) {

@@ -244,5 +244,6 @@ pub(crate) fn queue_options(row: &Row) -> QueryResult<QueueOptions> {
     Ok(options.map_err(|err| DbError::Statement {
         reason: format!("the stored options of queue {name} are invalid: {err}"),
         retryable: false,
+        sqlstate: None,
     })?)
 }

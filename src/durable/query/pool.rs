@@ -371,7 +371,7 @@ fn reject(err: QueryError) -> Result<QueryOutcome, RequestError> {
             Ok(QueryOutcome { response, max_wait: None })
         }
         QueryError::BudgetFull => Err(RESPONSE_BUDGET_FULL),
-        QueryError::Database(DbError::Statement { reason, retryable: false }) => {
+        QueryError::Database(DbError::Statement { reason, retryable: false, .. }) => {
             Err(RequestError::DurableFailed { reason })
         }
         QueryError::Database(DbError::Fenced) => Err(RequestError::NotLeader),

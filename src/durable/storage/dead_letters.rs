@@ -77,7 +77,11 @@ pub(crate) fn matching_dead_letters(
         if cancellation.is_cancelled() {
             let reason =
                 "the search was cancelled; keep the connection open until the response arrives";
-            return Err(DbError::Statement { reason: reason.into(), retryable: true });
+            return Err(DbError::Statement {
+                reason: reason.into(),
+                retryable: true,
+                sqlstate: None,
+            });
         }
         store.read(sql, params)
     };

@@ -220,6 +220,7 @@ impl ExpiryCheck {
                 DbError::Statement {
                     reason: format!("invalid row in queen.expiry_check: {error}"),
                     retryable: false,
+                    sqlstate: None,
                 }
             })?,
             queue: QueueName::from_row(row)?,

@@ -414,6 +414,7 @@ fn queue_of(key: &QueueName, row: &Row) -> Result<QueueLoad, DbError> {
             serde_json::from_str(row.try_get("options")?).map_err(|error| DbError::Statement {
                 reason: format!("invalid stored options of queue {}: {error}", key.name),
                 retryable: false,
+                sqlstate: None,
             })?;
         load.queue = Some(QueueRow {
             id,

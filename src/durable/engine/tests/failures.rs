@@ -7,7 +7,7 @@ use queen_api::JsonResponse;
 use queen_auth::Action;
 
 pub(super) fn statement_error(retryable: bool) -> Result<(), DbError> {
-    Err(DbError::Statement { reason: "injected".into(), retryable })
+    Err(DbError::Statement { reason: "injected".into(), retryable, sqlstate: None })
 }
 
 #[test]

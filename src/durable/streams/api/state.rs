@@ -91,6 +91,7 @@ fn encode_state_row(row: &Row, out: &mut Vec<u8>) -> QueryResult<()> {
     serde_json::from_slice::<IgnoredAny>(value).map_err(|error| DbError::Statement {
         reason: format!("invalid stored stream state: {error}"),
         retryable: false,
+        sqlstate: None,
     })?;
     let element = StreamStateRow {
         key: String::from_utf8_lossy(row.try_get("key")?).into(),

@@ -4,6 +4,7 @@
 mod certificates;
 mod changes;
 mod connect;
+mod errors;
 mod passwords;
 mod pooler;
 mod schema;

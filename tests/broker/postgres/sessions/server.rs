@@ -290,7 +290,7 @@ pub(crate) fn incompatible_error<T: std::fmt::Debug>(outcome: Result<T, DbError>
 #[track_caller]
 pub(crate) fn retryable_error<T: std::fmt::Debug>(outcome: Result<T, DbError>) -> String {
     match outcome {
-        Err(DbError::Statement { reason, retryable: true }) => reason,
+        Err(DbError::Statement { reason, retryable: true, .. }) => reason,
         other => panic!("expected a retryable error: {other:?}"),
     }
 }

@@ -15,7 +15,7 @@ use queen_types::{
     PauseTarget, QueueName, RequestError, RequestId, ShutdownToken, TenantId, TenantLedger,
 };
 
-pub(super) const OUTCOME_UNKNOWN_SUFFIX: &str = "; the write may or may not have been committed";
+const OUTCOME_UNKNOWN_SUFFIX: &str = "; the write may or may not have been committed";
 
 const SHARE_FULL: RequestError = RequestError::Overloaded {
     text: "the tenant has too many pending configuration changes; retry shortly",
@@ -190,21 +190,27 @@ impl<S: Shards> CatalogQueue<S> {
 
     fn time_out(&mut self, request: CatalogRequest) {
         let reason = self.unavailable.as_deref();
-        let mut reason = reason.unwrap_or("timed out waiting for PostgreSQL").to_owned();
-        if request.is_retry && request.op.is_write() {
-            reason.push_str(OUTCOME_UNKNOWN_SUFFIX);
-        }
-        self.fail(request, reason);
+        let reason = reason.unwrap_or("timed out waiting for PostgreSQL").to_owned();
+        let outcome_unknown = request.is_retry && request.op.is_write();
+        self.fail(request, reason, outcome_unknown);
     }
 
-    /// Replies to a request that was not committed. A pause switch still takes effect locally.
-    pub(super) fn fail(&mut self, request: CatalogRequest, reason: String) {
+    /// Replies to a request that has failed. A pause switch still takes effect locally.
+    pub(super) fn fail(
+        &mut self,
+        request: CatalogRequest,
+        mut reason: String,
+        outcome_unknown: bool,
+    ) {
+        if outcome_unknown {
+            reason.push_str(OUTCOME_UNKNOWN_SUFFIX);
+        }
         if let CatalogOp::SetEnabled { target, enabled } = request.op {
             self.set_enabled_locally(target, enabled);
             self.shards.reply_enabled(request.request_id, target, enabled);
         } else if let CatalogOp::Policy(_) | CatalogOp::Grants(_) = request.op {
             let error = RequestError::DurableUnavailable {
-                outcome_unknown: reason.ends_with(OUTCOME_UNKNOWN_SUFFIX),
+                outcome_unknown,
                 reason: format!("the database is unavailable: {reason}"),
             };
             self.shards.reject(request.request_id, error);

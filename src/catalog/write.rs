@@ -6,7 +6,6 @@
 use std::time::{Duration, Instant};
 
 use super::event_loop::WRITE_TIMEOUT;
-use super::queue::OUTCOME_UNKNOWN_SUFFIX;
 use super::{Catalog, CatalogOp, CatalogRequest, PolicyChange, Shards, StoreItem};
 use queen_ephemeral::registry::QueueReservation;
 use queen_ephemeral::types::{Configure, Declaration};
@@ -151,19 +150,17 @@ impl<S: Shards> Catalog<S> {
     /// Handles a transient error. Catalog writes are idempotent, so a batch that lost
     /// its connection is retried once.
     fn retry_or_reject(&mut self, batch: Vec<CatalogRequest>, err: DbError, started: Instant) {
-        let mut reason = err.to_string();
+        let reason = err.to_string();
         let connection_lost = !matches!(err, DbError::Statement { .. });
         self.handle_error(err);
-        if connection_lost {
-            if started.elapsed() < RETRY_WINDOW && batch.iter().all(|request| !request.is_retry) {
-                return self.queue.retry(batch);
-            }
-            if batch.iter().any(|request| request.op.is_write()) {
-                reason.push_str(OUTCOME_UNKNOWN_SUFFIX);
-            }
+        let may_retry =
+            started.elapsed() < RETRY_WINDOW && batch.iter().all(|request| !request.is_retry);
+        if connection_lost && may_retry {
+            return self.queue.retry(batch);
         }
+        let outcome_unknown = connection_lost && batch.iter().any(|request| request.op.is_write());
         for request in batch {
-            self.queue.fail(request, reason.clone());
+            self.queue.fail(request, reason.clone(), outcome_unknown);
         }
     }
 
@@ -174,7 +171,7 @@ impl<S: Shards> Catalog<S> {
             return;
         };
         let Some(store) = &mut self.store else {
-            return self.queue.fail(request, "the connection was lost".to_owned());
+            return self.queue.fail(request, "the connection was lost".to_owned(), false);
         };
         let started = Instant::now();
         let result = match &request.op {

@@ -29,7 +29,7 @@ function rejectDotSegments(method, path, body) {
   throw new Error(`A browser cannot put the name "${name}" in a path. Send this with curl --path-as-is: ${request}`);
 }
 
-/** A path without a leading slash is below /api/v1. Errors have the HTTP `status`. */
+/** A path without a leading slash is below /api/v1. Errors have the HTTP `status`, and the broker's `code` and `reason`. */
 export async function call(method, path, body, { timeoutMs = TIMEOUT_MS, tenant = sessionStorage.tenant } = {}) {
   rejectDotSegments(method, path, body);
   const { token } = sessionStorage;
@@ -50,6 +50,8 @@ export async function call(method, path, body, { timeoutMs = TIMEOUT_MS, tenant 
   const json = await new Response(text).json().catch(() => ({}));
   throw Object.assign(new Error(json.detail ?? json.error ?? `HTTP ${response.status}`), {
     status: response.status,
+    code: json.code,
+    reason: json.reason,
   });
 }
 

@@ -60,7 +60,7 @@ export const Links = ({ label, links, current }) => html`<nav aria-label=${label
 /** Shows the error or progress of a `usePolling` result that has no data. */
 export function Pending({ error }) {
   if (!error) return html`<p class="card empty">Loading…</p>`;
-  const needsSession = [401, 403].includes(error.status) || error.message.includes("tenant");
+  const needsSession = [401, 403].includes(error.status) || [error.code, error.reason].includes("bad_tenant");
   return html`<div class="card toolbar"><span role="alert">${error.message}</span>${needsSession && html`<${SignIn} label="Sign in" />`}</div>`;
 }
 

@@ -105,6 +105,10 @@ fn tenancy_requires_tenant_header() {
     let with = |tenant: &str| format!("{line} HTTP/1.1\r\nx-queen-tenant: {tenant}\r\nx:");
     let (status, _, body) = rejected(&with("me"), "", &TENANTS);
     assert_eq!((status, &body["code"]), (400, &"bad_tenant".into()));
+    // The dashboard offers to sign in if the code or the reason is `bad_tenant`.
+    let (status, _, body) = rejected("GET /api/v1/ephemeral/queues", "", &TENANTS);
+    assert_eq!((status, &body["code"]), (400, &"ephemeral_bad_request".into()));
+    assert_eq!(body["reason"], "bad_tenant");
     let id = "11111111-2222-4333-8444-555555555555";
     let (tenant, _) = call(&with(id), "", &TENANTS).unwrap();
     assert_eq!(Some(tenant), TenantId::parse(id));

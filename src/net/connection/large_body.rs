@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::{ConnectionTask, Disconnected, Dispatch, order, parse_again};
 use crate::body::PendingBody;
-use crate::{Body, Decoded, HttpService};
+use crate::{Body, HttpService};
 use queen_http::{FieldSlots, Head, ParseError, ResponseStyle};
 use queen_runtime::{self as runtime, PeerState};
 use queen_types::BufferCharge;
@@ -129,7 +129,7 @@ impl<S: HttpService> ConnectionTask<S> {
         }
     }
 
-    async fn decode(&self, head: Vec<u8>, body: Bytes) -> Decoded {
+    async fn decode(&self, head: Vec<u8>, body: Bytes) -> Option<S::Decoded> {
         let has_left = Arc::new(AtomicBool::new(false));
         let service = self.core.service();
         let mut decoded = pin!(service.decode(head, body, Arc::clone(&has_left)));
@@ -165,7 +165,13 @@ impl<S: HttpService> ConnectionTask<S> {
 
     /// Dispatches a request. If another thread serves it, its body stays charged to the
     /// budget until the response.
-    fn call_charged(&self, head: &Head<'_>, body: Bytes, charge: BufferCharge, decoded: Decoded) {
+    fn call_charged(
+        &self,
+        head: &Head<'_>,
+        body: Bytes,
+        charge: BufferCharge,
+        decoded: Option<S::Decoded>,
+    ) {
         let request = self.handle.outbox.borrow().request_count();
         let request_id = self.handle.request_id(request);
         self.core.body_charges.borrow_mut().insert(request_id, charge);

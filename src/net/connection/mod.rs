@@ -21,7 +21,7 @@ use super::input::Input;
 use super::pace::Pace;
 use super::registry::{HandleOf, Shared};
 use super::staged_close::close_in_stages;
-use super::{Body, Decoded, Deferral, Disposition, HttpService, Request};
+use super::{Body, Deferral, Disposition, HttpService, Request};
 use memory::NO_ROOM_FOR_HEAD;
 use order::RequestOrder;
 use queen_http::{
@@ -343,7 +343,7 @@ impl<S: HttpService> ConnectionTask<S> {
     }
 
     /// Passes a request to the service. `is_last` means that no further input is buffered.
-    fn call(&self, head: &Head<'_>, body: Body<'_>, decoded: Decoded, is_last: bool) {
+    fn call(&self, head: &Head<'_>, body: Body<'_>, decoded: Option<S::Decoded>, is_last: bool) {
         let mut style = ResponseStyle::of(head);
         let closing = self.core.is_stopping() || self.handle.expired.get().is_some();
         style.keep_alive &= !(closing && (is_last || !self.handle.is_admitted.get()));
@@ -355,12 +355,12 @@ impl<S: HttpService> ConnectionTask<S> {
             outbox.begin_call(style)
         };
         let request_id = self.handle.request_id(buffer.request);
-        let request = Request { head, body, style, decoded: decoded.into() };
+        let request = Request { head, body, style };
         let outcome = if self.order.skips(head) {
             self.core.service().write_error(&order::SKIPPED, style, &mut buffer.bytes);
             Disposition::Responded(None)
         } else {
-            self.core.service().call(&request, request_id, &mut buffer.bytes)
+            self.core.service().call(&request, decoded, request_id, &mut buffer.bytes)
         };
         self.handle.outbox.borrow_mut().end_call(buffer, outcome);
     }

@@ -36,8 +36,8 @@ use queen_http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
 use queen_messaging::{SharedMessaging, WORKER_GRACE_MS};
 use queen_metrics::{CoreCounters, MetricsRegistry, RequestRecorder};
 use queen_net::{
-    AdmissionPolicy, Body, ConnectionCount, Connections, Decoded, Deferral, Disposition,
-    HttpService, Request,
+    AdmissionPolicy, Body, ConnectionCount, Connections, Deferral, Disposition, HttpService,
+    Request,
 };
 use queen_runtime::{self as runtime, TurnQueue};
 use queen_types::{RequestId, RequestTag, TenantId, TimerLimits};
@@ -194,12 +194,12 @@ impl RequestHandler {
     fn dispatch(
         &self,
         request: &Request<'_>,
+        decoded: Option<Box<Prepared>>,
         request_id: RequestId,
         tag: &mut RequestTag,
         out: &mut BytesMut,
     ) -> Handled {
         let style = request.style;
-        let decoded = request.decoded.take();
         let body = match &request.body {
             Body::Borrowed(bytes) => BodyBytes::borrowed(bytes),
             Body::Owned(bytes) => BodyBytes::owned(bytes),
@@ -229,7 +229,7 @@ impl RequestHandler {
         self.deferred_tag.set(*tag);
         let intent = match decoded {
             None => route.decode(&request, |tenant| self.registry.admits(tenant)),
-            Some(prepared) => match *prepared.downcast().expect("returned by `decode`") {
+            Some(prepared) => match *prepared {
                 Prepared::Local(intent) => intent,
                 Prepared::Report(response, tenant) => {
                     return streamed::begin_report(self, request_id, response, tenant, style, out);
@@ -320,6 +320,7 @@ impl RequestHandler {
 impl HttpService for RequestHandler {
     type Delivery = UnsentDelivery;
     type StreamState = Streamed;
+    type Decoded = Box<Prepared>;
 
     fn defer(&self, head: &Head<'_>, is_admitted: bool) -> Option<Deferral> {
         self.verifications.defer(&self.router, head, is_admitted)
@@ -344,15 +345,21 @@ impl HttpService for RequestHandler {
         head: Vec<u8>,
         body: Bytes,
         has_left: Arc<AtomicBool>,
-    ) -> impl Future<Output = Decoded> {
+    ) -> impl Future<Output = Option<Box<Prepared>>> {
         self.decode_off_core(head, body, has_left)
     }
 
-    fn call(&self, request: &Request<'_>, request_id: RequestId, out: &mut BytesMut) -> Handled {
+    fn call(
+        &self,
+        request: &Request<'_>,
+        decoded: Option<Box<Prepared>>,
+        request_id: RequestId,
+        out: &mut BytesMut,
+    ) -> Handled {
         self.counters.requests.add(1);
         let start = out.len();
         let mut tag = RequestTag::UNMATCHED;
-        let outcome = self.dispatch(request, request_id, &mut tag, out);
+        let outcome = self.dispatch(request, decoded, request_id, &mut tag, out);
         match &out[start..] {
             [] => self.connections.set_tag(request_id, self.deferred_tag.get()),
             response => {

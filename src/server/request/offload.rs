@@ -15,7 +15,7 @@ use crate::monitoring::{LocalResponse, ReportCharge};
 use crate::routing::router::{self, Intent, Routed, Router};
 use queen_api::{ApiError, BodyBytes, Request};
 use queen_http::{FieldSlots, Framing, Head};
-use queen_net::{Decoded, parse_again};
+use queen_net::parse_again;
 use queen_runtime::OffloadThread;
 use queen_types::limits::INLINE_BODY_BYTES_MAX;
 use queen_types::{RequestError, TenantId};
@@ -93,14 +93,14 @@ fn may_contain_acks(route_pattern: &str) -> bool {
 }
 
 impl RequestHandler {
-    /// Decodes a client's request on an offload thread. Returns a [`Prepared`], or `None` if the
-    /// request does not reach a handler. Decoding does not start once the client `has_left`.
+    /// Decodes a client's request on an offload thread. Returns `None` if the request does not
+    /// reach a handler. Decoding does not start once the client `has_left`.
     pub(crate) async fn decode_off_core(
         &self,
         head: Vec<u8>,
         body: Bytes,
         has_left: Arc<AtomicBool>,
-    ) -> Decoded {
+    ) -> Option<Box<Prepared>> {
         let mut slots = Box::<FieldSlots>::default();
         let (route, tenant, principal) =
             match self.router.route(&parse_again(&head, &mut slots), BodyBytes::borrowed(b"")) {

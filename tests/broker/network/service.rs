@@ -188,6 +188,7 @@ fn head(status: u16, style: ResponseStyle) -> ResponseHead {
 impl HttpService for TestService {
     type Delivery = BodyLength;
     type StreamState = StreamState;
+    type Decoded = ();
 
     fn may_overlap(&self, _pending: RequestTag, head: &http::Head<'_>) -> bool {
         head.field("ordered").is_none()
@@ -196,6 +197,7 @@ impl HttpService for TestService {
     fn call(
         &self,
         request: &Request<'_>,
+        _decoded: Option<()>,
         request_id: RequestId,
         out: &mut BytesMut,
     ) -> Disposition<BodyLength, StreamState> {

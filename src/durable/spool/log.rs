@@ -570,6 +570,21 @@ mod tests {
     }
 
     #[test]
+    fn only_a_held_lock_is_reported_as_another_broker() {
+        let dir = TempDir::new();
+        let holder = open(&dir);
+        let error = lock_dir(&dir, Duration::ZERO).expect_err("it is held");
+        assert!(error.to_string().contains("another broker"), "{error}");
+        drop(holder);
+        lock_dir(&dir, LOCK_TIMEOUT).expect("it is free");
+
+        fs::remove_file(dir.join("lock")).expect("remove");
+        fs::create_dir(dir.join("lock")).expect("create");
+        let error = lock_dir(&dir, Duration::ZERO).expect_err("it is a directory");
+        assert_eq!(error.kind(), io::ErrorKind::IsADirectory);
+    }
+
+    #[test]
     fn files_are_private() {
         let dir = TempDir::new();
         let mut spool = open(&dir);

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 
 use super::frame::{self, Decoder, Frame, PeerRequest};
-use super::link::{CHUNK_BYTES, SILENCE_TIMEOUT};
+use super::link::CHUNK_BYTES;
+use super::timing::{CONNECT_TIMEOUT, SILENCE_TIMEOUT};
 use super::view::{BrokerInfo, PeerStatus, View};
-use super::{CONNECT_TIMEOUT, Cluster, NO_LEADER, handshake};
+use super::{Cluster, NO_LEADER, handshake};
 use queen_http::EncodedResponse;
 use queen_types::LogGroup;
 

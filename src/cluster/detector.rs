@@ -9,10 +9,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-pub(super) const FAILURE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A longer gap between observations means that this process or the database was paused.
-const OBSERVATION_GAP_MAX: Duration = Duration::from_secs(2);
+use super::timing::{FAILURE_TIMEOUT, OBSERVATION_GAP_MAX};
 
 #[derive(Default)]
 pub(super) struct FailureDetector {

@@ -16,24 +16,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::timing::{
+    ABSENT_MS, DEAD_MS, EXCLUSION_TICK_MS, FIRST_CONTACT_MS, REJOIN_DELAYS_MS, STABLE_MS, STALL_MS,
+    SUSPICION_MS, UNREACHABLE_MS,
+};
 use queen_types::{BrokerNumber, Placement};
-
-/// A link without input for longer than this is *stalled*: nothing new is sent on it.
-pub(super) const STALL_MS: u64 = 500;
-/// How long an owner must remain the suspect. Together with [`STALL_MS`], it outlasts a pause of 1 s.
-const SUSPICION_MS: u64 = 1_500;
-/// A member that has not been heard for this long is *unreachable*.
-const UNREACHABLE_MS: u64 = STALL_MS + SUSPICION_MS;
-/// The time for opening the first link to a new member.
-const FIRST_CONTACT_MS: u64 = 1_000;
-/// A member is presumed dead if it has neither been heard by anyone nor sent a heartbeat for this long.
-const DEAD_MS: u64 = 3_000;
-
-/// How long the links of an excluded broker must work before it joins again, by the number of times
-/// that it has done so recently.
-const REJOIN_DELAYS_MS: [u64; 4] = [5_000, 15_000, 45_000, 120_000];
-/// After this long without an exclusion, the delay is the shortest again.
-const STABLE_MS: u64 = 120_000;
 
 /// The body of a broker's pings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -138,7 +125,7 @@ impl Member {
 /// The inputs. Those about a broker that is not a member are ignored.
 impl Exclusion {
     /// The interval between calls of [`Self::tick`].
-    pub const TICK_MS: u64 = 100;
+    pub const TICK_MS: u64 = EXCLUSION_TICK_MS;
 
     /// Adopts the members and the exclusions that PostgreSQL has stored.
     pub fn set_view(&mut self, view: Placement, excluded: &[BrokerNumber]) {
@@ -318,7 +305,7 @@ impl Exclusion {
     fn is_absent(&self, broker: BrokerNumber) -> bool {
         let peers = self.members.values().filter(|member| member.is_heard());
         let absence_ms = peers.filter_map(|peer| peer.report.absence_ms.get(&broker)).min();
-        absence_ms.is_some_and(|&absence_ms| absence_ms > 2 * STALL_MS)
+        absence_ms.is_some_and(|&absence_ms| absence_ms > ABSENT_MS)
     }
 
     /// The time since the first member has heard the second, if this broker knows it.

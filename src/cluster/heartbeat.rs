@@ -17,28 +17,18 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use super::detector::{FAILURE_TIMEOUT, FailureDetector};
+use super::detector::FailureDetector;
 use super::link_monitor::LinkMonitor;
 use super::spool_reports::SpoolReporter;
 use super::store::{ClusterStore, Commit, Report, Snapshot};
+use super::timing::{
+    FAILURE_TIMEOUT, HANDOVER_DELAY, HEARTBEAT_INTERVAL, LONE_HEARTBEAT_INTERVAL,
+    PEER_VIEW_INTERVAL, PROBE_TIMEOUT,
+};
 use super::view::{BrokerInfo, SpoolReport, State, View};
 use super::{Cluster, JoinState, blocking, handshake};
 use queen_postgres::{ActiveEndpoint, ConnectOptions, DbError, ServerRules};
 use queen_types::{LogGroup, Placement, Role, SpoolBacklog};
-
-const INTERVAL: Duration = Duration::from_millis(250);
-
-/// The interval for a healthy broker without peers, which has no failures to detect.
-const LONE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long a stopping leader has to commit the pushes of its clients, whose new requests it holds.
-pub(super) const HANDOVER_DELAY: Duration = Duration::from_millis(250);
-
-/// How long a broker without a database connection gets to prove that it is running.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// How often a broker without a database connection asks a peer for its view.
-const PEER_VIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct HeartbeatConfig {
     pub cluster: Arc<Cluster>,
@@ -200,7 +190,11 @@ impl Heartbeat {
             let is_alone = state.view.as_ref().is_some_and(|view| view.brokers.len() == 1)
                 && state.heartbeat_error.is_none()
                 && state.leader_errors.is_empty();
-            thread::park_timeout(if is_alone { LONE_INTERVAL } else { INTERVAL });
+            thread::park_timeout(if is_alone {
+                LONE_HEARTBEAT_INTERVAL
+            } else {
+                HEARTBEAT_INTERVAL
+            });
         }
         if let Some(Connection { mut store, .. }) = self.connection.take() {
             self.measure_spools();

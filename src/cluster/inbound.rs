@@ -8,21 +8,17 @@ use std::collections::VecDeque;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use hashbrown::HashMap;
 use uuid::Uuid;
 
 use super::frame::{self, Frame, PeerRequest, PeerResponse};
 use super::link::{CHUNK_BYTES, Link};
+use super::timing::{DRAIN_POLL_INTERVAL, DRAIN_TIMEOUT_MS};
 use super::view::PeerStatus;
 use super::{Cluster, Handshake, Host, LeaderError, LinkEvent, host};
 use queen_runtime::{self as runtime, Stream};
 use queen_types::{RequestId, TenantId};
-
-/// How long shutdown waits for peers to collect their responses and disconnect.
-const DRAIN_TIMEOUT_MS: u64 = 3_000;
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The links that peers have opened to one core.
 pub struct Inbound {

@@ -23,39 +23,22 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use hashbrown::HashSet;
 use uuid::Uuid;
 
-use super::heartbeat::HANDOVER_DELAY;
 use super::link::CHUNK_BYTES;
 use super::outbound::{ForwardOutcome, Outbound};
+use super::timing::{
+    HANDOVER_DELAY, LEADER_RECONNECT_INTERVAL_MS, REROUTE_TIMEOUT, RESEND_DELAY_MS, RETRY_INTERVAL,
+    SPOOL_DRAIN_TIMEOUT, STALL_TIMEOUT,
+};
 use super::view::State;
 use super::{Cluster, Decoded, Host, LeaderError, NO_LEADER, PeerRequest, SpoolState};
 use queen_runtime::{self as runtime, Notify};
 use queen_types::limits::HALF_CLOSE_WINDOW_MS;
 use queen_types::{LogGroup, MonoTime, RequestId, Role, TenantId, TenantLedger};
-
-/// How long a request waits for a usable leader. Covers the election after a shutdown or a crash.
-const REROUTE_TIMEOUT: Duration = Duration::from_millis(1_500);
-
-/// How long a request waits for a link that has stalled. Covers the exclusion of the leader.
-const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long a push waits for the spool to drain. If every push were appended to it at once,
-/// the spool of a busy follower would never become empty.
-const SPOOL_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_500);
-
-/// How often waiting requests are reconsidered.
-const RETRY_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Delay before a rejected request is sent again.
-const RESEND_DELAY_MS: u64 = 50;
-
-/// Minimum time between connection attempts.
-const RECONNECT_INTERVAL_MS: u64 = 100;
 
 /// Total size of pending requests above which large ones are rejected. Small ones may use twice
 /// this.
@@ -317,7 +300,7 @@ impl LeaderClient {
 
     async fn dial(self: Rc<Self>, state: Arc<State>) {
         let (leader, view) = state.remote_leader(self.log_group).expect("checked by the caller");
-        let next_attempt = runtime::now().after_ms(RECONNECT_INTERVAL_MS);
+        let next_attempt = runtime::now().after_ms(LEADER_RECONNECT_INTERVAL_MS);
         let result = Outbound::connect(leader.clone(), Arc::clone(view), self.host.budgets()).await;
         self.connection.borrow_mut().error = result.as_ref().err().map(|error| {
             format!(

@@ -19,6 +19,8 @@
 //!
 //! A `link` starts with a `handshake` on the peer's HTTP port and then carries `frame`s. Requests
 //! and responses are opaque here; the [`Host`] encodes and executes them.
+//!
+//! All intervals and timeouts are in `timing`.
 
 mod backlog;
 mod blocking;
@@ -42,9 +44,8 @@ mod spool_reports;
 mod store;
 #[doc(hidden)]
 pub mod testing;
+mod timing;
 mod view;
-
-use std::time::Duration;
 
 pub use exclusion::{Assessment, Exclusion, JoinState, LinkReport};
 pub use frame::{PeerRequest, PeerResponse};
@@ -57,7 +58,5 @@ pub use messages::{LinkEvent, MessageLink};
 pub use outbound::RemoteDelivery;
 pub use owner_client::{BrokerStatus, OwnerClient, OwnerError, OwnerHost, OwnerRequest, Target};
 pub use view::{BrokenLink, Cluster, DepartedBroker};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 const NO_LEADER: &str = "no broker is currently serving as leader";

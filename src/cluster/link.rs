@@ -17,22 +17,14 @@ use uuid::Uuid;
 use super::Cluster;
 use super::backlog::LinkCharge;
 use super::credits::Credits;
-use super::exclusion::STALL_MS;
 use super::frame::{self, Decoder, Frame};
+use super::timing::{PING_INTERVAL, SILENCE_TIMEOUT, SLOW_MS, STALL_MS, UNRESPONSIVE_MS};
 use queen_runtime::{self as runtime, Notify, Stream};
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{
     Bucket, BufferBudget, BufferBudgets, BufferCharge, MonoTime, PeerSlot, RateLimit, TenantId,
     TenantLedger,
 };
-
-const PING_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A link closes after this long without input.
-pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// After this long without input, what has been sent on a link is no longer waited for.
-const UNRESPONSIVE_MS: u64 = 1_500;
 
 /// Size of reads and of fragments.
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
@@ -45,9 +37,6 @@ const SATURATED_BYTES: usize = 320 << 20;
 
 /// Unsent bytes above which the link closes. Responses to admitted requests cannot be rejected.
 const UNSENT_BYTES_MAX: usize = 512 << 20;
-
-/// A link is slow if a large frame has waited for this long, which is the default timeout of a call.
-const SLOW_MS: u64 = 5_000;
 
 pub(super) struct Link {
     /// A [`Stream`] runs one operation at a time, so each direction has its own descriptor.

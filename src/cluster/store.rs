@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement};
@@ -16,13 +15,11 @@ use uuid::Uuid;
 
 use super::Cluster;
 use super::secret::Secret;
+use super::timing::STATEMENT_TIMEOUT;
 use super::view::{BrokerInfo, DepartedBroker, SpoolReport, View};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{ConnectOptions, DbError, ServerRules, Session};
 use queen_types::{BrokerNumber, LogGroup, Placement};
-
-/// Shorter than the failure timeout, so that a broker can replace a dead connection in time.
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The durability of a heartbeat's commit.
 #[derive(Clone, Copy, PartialEq, Eq)]

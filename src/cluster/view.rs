@@ -6,15 +6,15 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::thread::Thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use arc_swap::{ArcSwap, Guard};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::detector::FAILURE_TIMEOUT;
 use super::exclusion::{Assessment, Exclusion, JoinState};
 use super::secret::Secret;
+use super::timing::{FAILURE_TIMEOUT, REFRESH_POLL_INTERVAL};
 use queen_runtime::{self as runtime, Notifier, WakeReceiver};
 use queen_types::{
     BrokerNumber, LogGroup, LogGroups, MonoTime, Placement, Pulse, Role, SpoolBacklog,
@@ -255,7 +255,7 @@ impl Cluster {
         let awaited = attempts() + 2;
         while attempts() < awaited && runtime::now() < deadline {
             self.refresh();
-            runtime::sleep(Duration::from_millis(2)).await;
+            runtime::sleep(REFRESH_POLL_INTERVAL).await;
         }
     }
 

@@ -297,3 +297,31 @@ fn read_only_database_reports_degraded() {
         terminate_sessions(database);
     });
 }
+
+#[test]
+fn failed_write_has_an_unknown_outcome_only_if_its_connection_was_lost() {
+    let database = Database::create();
+    let broker = broker_on(&database).start();
+    wait_until_connected(&broker);
+    let target = "/api/v1/system/grants/11111111-2222-4333-8444-555555555555";
+    for (fault, code) in [
+        ("RAISE lock_not_available", "durable_unavailable"),
+        ("PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60)", "outcome_unknown"),
+    ] {
+        let sql = format!(
+            "DROP FUNCTION IF EXISTS fault CASCADE;
+             CREATE FUNCTION fault() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {fault}; END $$;
+             CREATE TRIGGER fault BEFORE INSERT ON queen.ephemeral_grant EXECUTE FUNCTION fault()"
+        );
+        database.client().batch_execute(&sql).expect("create the trigger");
+        // On a busy machine, an attempt can time out at another step.
+        eventually_within(WAIT_TIMEOUT, code, || {
+            let response =
+                broker.plain_client().request("PUT", target, Some(br#"{"enabled":true}"#));
+            let body = response.expect(503);
+            let is_explained = response.text().contains("may or may not have been committed");
+            assert_eq!(is_explained, body["code"] == "outcome_unknown", "{body}");
+            body["code"] == code
+        });
+    }
+}

@@ -34,11 +34,11 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/is_emptied.sql"),
     include_str!("functions/first_offset.sql"),
     include_str!("functions/init_log_groups.sql"),
-    include_str!("functions/is_large_queue.sql"),
     include_str!("functions/is_partition_idle.sql"),
     include_str!("functions/limit_message_times.sql"),
     include_str!("functions/log_group.sql"),
     include_str!("functions/now_us.sql"),
+    include_str!("functions/pending_from.sql"),
     include_str!("functions/retention_age_us.sql"),
     include_str!("functions/rewind_time.sql"),
     include_str!("functions/sampled_queues.sql"),
@@ -81,6 +81,7 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/broker_exclusion.sql") },
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/expired_leases.sql") },
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/sampled_queues.sql") },
+    Migration { oldest_release: "0.7.0", sql: include_str!("migrations/pending_from.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

@@ -55,7 +55,7 @@ LEFT JOIN LATERAL (
   WHERE segment.partition_id = page.id ORDER BY segment.base_offset LIMIT 1
 ) AS oldest ON true
 CROSS JOIN LATERAL (
-  SELECT greatest(page.committed, page.expired_before, oldest.first_offset) AS pending_from
+  SELECT queen.pending_from(page.committed, oldest.first_offset, page.expired_before, newest.next_offset) AS pending_from
 ) AS backlog
 LEFT JOIN LATERAL (
   SELECT segment.created_us FROM queen.durable_segment AS segment

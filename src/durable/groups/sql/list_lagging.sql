@@ -54,7 +54,7 @@ WITH clock AS MATERIALIZED (
   ) AS cur
 ), positions AS (
   SELECT grp.name AS group_name, extents.*, cursors.lease_id, cursors.settled_us,
-         greatest(extents.first_offset, extents.expired_before, coalesce(cursors.committed, 0)) AS pending_from
+         queen.pending_from(cursors.committed, extents.first_offset, extents.expired_before, extents.next_offset) AS pending_from
   FROM extents
   JOIN grp ON grp.queue = extents.queue
   LEFT JOIN cursors ON cursors.group_id = grp.id AND cursors.partition_id = extents.id

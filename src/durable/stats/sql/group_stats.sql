@@ -73,7 +73,7 @@ WITH clock AS MATERIALIZED (
          cursors.partition_id IS NOT NULL AS is_stored, coalesce(cursors.is_leased, false) AS is_leased,
          cursors.is_leased AND cursors.attempts <= 1
            AND greatest(cursors.delivered_us, cursors.acked_us) + cursors.lease_s * 1000000::bigint > clock.now_us AS is_running,
-         least(extents.next_offset, greatest(extents.first_offset, extents.expired_before, coalesce(cursors.committed, 0))) AS pending_from
+         queen.pending_from(cursors.committed, extents.first_offset, extents.expired_before, extents.next_offset) AS pending_from
   FROM extents CROSS JOIN clock
   JOIN page ON page.queue = extents.queue
   LEFT JOIN cursors ON cursors.group_id = page.id AND cursors.partition_id = extents.id

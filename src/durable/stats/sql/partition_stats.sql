@@ -43,6 +43,6 @@ CROSS JOIN LATERAL (
   ) AS cursor ON true
 ) AS progress
 CROSS JOIN LATERAL (
-  SELECT least(greatest(progress.committed, page.expired_before, oldest.first_offset), newest.next_offset) AS pending_from
+  SELECT queen.pending_from(progress.committed, oldest.first_offset, page.expired_before, newest.next_offset) AS pending_from
 ) AS backlog
 ORDER BY page.name

@@ -95,8 +95,8 @@ WITH clock AS MATERIALIZED (
   SELECT extents.*, coalesce(positions.processing, 0) AS processing, coalesce(positions.leases, 0) AS leases,
          coalesce(positions.failed, 0) AS failed,
          -- A group without a cursor starts at the oldest message.
-         least(extents.next_offset, greatest(extents.first_offset, extents.expired_before, CASE
-           WHEN positions.groups = group_counts.groups THEN positions.committed ELSE 0 END)) AS pending_from
+         queen.pending_from(CASE WHEN positions.groups = group_counts.groups THEN positions.committed END,
+                            extents.first_offset, extents.expired_before, extents.next_offset) AS pending_from
   FROM extents
   LEFT JOIN group_counts ON group_counts.queue_id = extents.queue_id
   LEFT JOIN positions ON positions.partition_id = extents.id

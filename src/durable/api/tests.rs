@@ -108,6 +108,7 @@ fn claim(partition: &str, partition_id: i64, slices: &[(i64, i64, i64)]) -> Part
         partition: Arc::from(partition),
         partition_id,
         attempt: 3,
+        earlier: (0..2).fold(Deliveries::NONE, |earlier, _| earlier.with_last(0..i64::MAX)),
         expired_leases: 0,
         slices: slices.iter().map(slice).collect(),
     }

@@ -20,6 +20,7 @@ use super::planner::{Blocked, Plan, Planner, collect_all};
 use super::search::SearchExtent;
 use super::settle::{
     AckItem, AckTime, FailedMessage, LeaseCheck, Settled, renew, renewal, retry_window_ms, settle,
+    unprocessed_from,
 };
 use crate::cache::{CursorRef, Load, PartitionRef};
 use crate::failures::Outcomes;
@@ -276,6 +277,12 @@ impl Planner<'_> {
         let options = self.options(cursor.partition.queue);
         let mut settled = settle(&state, options, self.is_conflated(cursor), time, &items);
         let after = &mut settled.state;
+        if settled.released
+            && after.committed < after.batch_end
+            && let Some(offset) = unprocessed_from(&items, &settled.outcomes)
+        {
+            after.give_back(offset);
+        }
         let mut failures =
             items.iter().filter(|it| matches!(it.status, AckStatus::Failed | AckStatus::Retry));
         let fails_only_next = failures.next().is_some_and(|it| it.offset == Some(after.committed))
@@ -433,9 +440,10 @@ impl Planner<'_> {
             offset,
             error: error.into(),
             retries,
-            attempts: cursor
-                .filter(|state| offset < state.batch_end)
-                .map_or(0, |state| state.attempts.max(1)),
+            attempts: cursor.map_or(0, |state| {
+                let charged = if offset < state.batch_end { state.attempts.max(1) } else { 0 };
+                charged.max(state.deliveries().count_at(offset).into())
+            }),
             reason,
             failed_us: self.now_us,
             transaction_id: String::from_utf8_lossy(&record.transaction_id).into(),

@@ -42,7 +42,8 @@ impl Planner<'_> {
             collect_all(candidates.iter().map(|one| self.partition_owner(one.partition_id)))?;
         self.tenant = owners.iter().flatten().next().map_or(self.tenant, |queue| queue.tenant);
         for cursor in self.leased_cursors(lease_id)? {
-            let state = self.cache.cursor(cursor);
+            let mut state = self.cache.cursor(cursor);
+            state.give_back(state.committed);
             let attempts = (state.attempts - 1).max(0);
             let delivered_us = if attempts == 0 { 0 } else { state.delivered_us };
             self.move_cursor(

@@ -492,6 +492,7 @@ impl Planner<'_> {
     ) -> PartitionClaim {
         let Range { mut start, end } = messages.range;
         let mut before = self.cache.cursor(cursor);
+        before.earlier_deliveries = before.deliveries();
         let mut is_new_message = start != before.committed;
         if self.is_conflated(cursor) {
             start = self.cache.partition(cursor.partition).unconsumed(cursor.group_id).start;
@@ -528,6 +529,7 @@ impl Planner<'_> {
                 acked_us: self.now_us,
                 settled_count: before.settled_count + end - start,
                 isolated_end: before.isolated_end,
+                earlier_deliveries: before.earlier_deliveries,
                 ..CursorState::at(end)
             },
         };
@@ -540,6 +542,7 @@ impl Planner<'_> {
             partition: self.cache.partition(cursor.partition).name.clone(),
             partition_id: cursor.partition.id,
             attempt: attempts.unsigned_abs(),
+            earlier: before.earlier_deliveries,
             expired_leases,
             ttl: self.options(cursor.partition.queue).ttl(),
             slices: messages.slices,

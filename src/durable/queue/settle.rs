@@ -303,6 +303,20 @@ fn validate(before: &CursorState, sent_us: i64, item: &AckItem<'_>) -> ItemResul
     ItemResult::default()
 }
 
+/// The offset from which a consumer that ends its lease has not processed the messages, if its acks
+/// show that. It returns the first of them twice, or it is a worker of the libraries, which stops at
+/// a failure and sends its own retry limit with it.
+pub(crate) fn unprocessed_from(items: &[AckItem<'_>], outcomes: &[ItemResult]) -> Option<i64> {
+    let accepted = items.iter().zip(outcomes).filter(|(_, outcome)| outcome.error.is_none());
+    let accepted = accepted.map(|(item, _)| item);
+    let last = accepted.clone().filter_map(|item| item.offset).max()?;
+    let mut own = accepted.filter(|item| item.offset == Some(last));
+    if own.clone().filter(|item| item.status == AckStatus::Retry).count() > 1 {
+        return Some(last);
+    }
+    own.any(|item| item.default_retry_limit.is_some()).then_some(last + 1)
+}
+
 /// Settles everything before `committed`. The next message starts with no failures of its own.
 fn advance(state: &mut CursorState, committed: i64, now_us: i64) {
     state.settled_count += committed - state.committed;

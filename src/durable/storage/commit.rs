@@ -166,6 +166,9 @@ impl<'a> Statement<'a> {
                 &*row.payload,
             ]);
         }
+    }
+
+    fn add_cursors(&mut self, writes: &'a WriteSet) {
         add!(self, "cursors.sql", writes.cursors, |((group_id, partition_id), row)| [
             group_id,
             partition_id,
@@ -184,11 +187,15 @@ impl<'a> Statement<'a> {
             row.lease_s,
             writes.cursor_errors.get(&(*group_id, *partition_id)).map(|error| replace_nul(error)),
             row.expired_leases,
+            row.earlier_deliveries.encode(row.committed..row.batch_end),
         ]);
         if !writes.cursors.is_empty() {
             add_fragment!(self, "updated_cursors.sql");
             add_fragment!(self, "inserted_cursors.sql");
         }
+    }
+
+    fn add_dead_letters(&mut self, writes: &'a WriteSet) {
         add!(self, "dead_letters.sql", writes.dead_letters, |row| [
             row.queue_id,
             row.partition_id,
@@ -348,6 +355,8 @@ impl Storage {
         let mut statement = Statement::default();
         statement.add_metadata(writes);
         statement.add_messages(writes);
+        statement.add_cursors(writes);
+        statement.add_dead_letters(writes);
         statement.add_checks(writes);
         statement.add_state(writes);
         statement.add_usage(writes);

@@ -17,7 +17,7 @@ use super::expiry::{ExpiredOffsets, ExpiryCheck, expired_counts_of};
 use super::lease_id::lease_scope;
 use super::*;
 use crate::types::{
-    Cancellation, DueKind, HEADER_BYTES, Replay, SpoolReplayResult, segment_of_header,
+    Cancellation, Deliveries, DueKind, HEADER_BYTES, Replay, SpoolReplayResult, segment_of_header,
 };
 use queen_postgres::DbError;
 use queen_types::TenantId;
@@ -444,6 +444,9 @@ fn cursors_of(rows: &[Row]) -> Result<Vec<(i64, CursorState)>, DbError> {
             lease_s: row.try_get("lease_s")?,
             retries: row.try_get("retries")?,
             attempts: row.try_get("attempts")?,
+            earlier_deliveries: row
+                .try_get::<_, Option<&[u8]>>("earlier_deliveries")?
+                .map_or(Deliveries::NONE, Deliveries::decode),
             expired_leases: row.try_get("expired_leases")?,
             held_until_us: row.try_get("held_until_us")?,
             settled_us: row.try_get("settled_us")?,

@@ -15,8 +15,8 @@ use uuid::Uuid;
 use super::{ExpiredOffsets, ExpiryCheck, PartitionExpiry, StateKey, TenantUsage, Timer};
 pub use crate::types::QueueName;
 use crate::types::{
-    DeadLetterReason, ExpiredCounts, KvRow, QueueOptions, StartPosition, StreamValue, is_intact,
-    is_intact_plaintext,
+    DeadLetterReason, Deliveries, ExpiredCounts, KvRow, QueueOptions, StartPosition, StreamValue,
+    is_intact, is_intact_plaintext,
 };
 use queen_auth::Pattern;
 use queen_postgres::DbError;
@@ -196,6 +196,8 @@ pub struct CursorState {
     pub retries: i32,
     /// Deliveries since `committed` last moved.
     pub attempts: i32,
+    /// Read it through `deliveries`.
+    pub earlier_deliveries: Deliveries,
     /// Earlier expired leases of the message at `committed`. Read it through `queue::crashes`.
     pub expired_leases: i32,
     /// Nothing is delivered before this time (`retryDelay`).
@@ -217,6 +219,16 @@ impl CursorState {
     /// A cursor that has settled everything before `offset`.
     pub(crate) fn at(offset: i64) -> CursorState {
         CursorState { committed: offset, batch_end: offset, ..CursorState::default() }
+    }
+
+    /// How often each unsettled message has been delivered.
+    pub(crate) fn deliveries(&self) -> Deliveries {
+        self.earlier_deliveries.with_last(self.committed..self.batch_end)
+    }
+
+    /// Keeps the last delivery from counting for the messages from `offset` on.
+    pub(crate) fn give_back(&mut self, offset: i64) {
+        self.earlier_deliveries = self.earlier_deliveries.with_only(self.committed..offset);
     }
 
     pub(crate) fn is_leased(&self, now_us: i64) -> bool {

@@ -4,6 +4,7 @@
 
 mod cancellation;
 mod command;
+mod deliveries;
 mod internal;
 mod kv;
 mod options;
@@ -20,6 +21,7 @@ pub(crate) use command::{
     partition_hash, tenant_hash,
 };
 pub use command::{Command, Pop, PopTarget, QueueName, StartPosition};
+pub use deliveries::Deliveries;
 pub use internal::{DueKind, RetentionStep, SpoolEntry, SpoolReplay, SpoolReplayResult};
 pub(crate) use internal::{DueStep, RetentionTarget};
 pub(crate) use kv::{

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::{
-    ClaimOutcome, CycleOutcome, FailedPrecondition, KvResult, LockOp, LockOutcome, PushWarnings,
-    QueueOptions, QueueTtl, Record, ReplayOutcome, SpoolReplayResult, TimerResult, records_from,
+    ClaimOutcome, CycleOutcome, Deliveries, FailedPrecondition, KvResult, LockOp, LockOutcome,
+    PushWarnings, QueueOptions, QueueTtl, Record, ReplayOutcome, SpoolReplayResult, TimerResult,
+    records_from,
 };
 use queen_api::JsonResponse;
 use queen_types::BufferCharge;
@@ -113,13 +114,23 @@ pub struct PartitionClaim {
     pub(crate) queue: Arc<str>,
     pub(crate) partition: Arc<str>,
     pub(crate) partition_id: i64,
-    /// Delivery attempt for this group, starting at 1.
+    /// The deliveries that count towards `maxDeliveries` for the first message, including this one.
     pub(crate) attempt: u32,
+    pub(crate) earlier: Deliveries,
     /// The expired leases that count against the first message.
     pub(crate) expired_leases: u32,
     pub(crate) ttl: QueueTtl,
     /// In offset order.
     pub(crate) slices: Vec<SegmentSlice>,
+}
+
+impl PartitionClaim {
+    /// The `deliveryAttempt` of a message, starting at 1.
+    pub(crate) fn attempt_at(&self, offset: i64) -> u32 {
+        let is_first = self.slices.first().is_some_and(|slice| slice.from == offset);
+        let attempt = u32::from(self.earlier.count_at(offset)) + 1;
+        if is_first { attempt.max(self.attempt) } else { attempt }
+    }
 }
 
 /// The messages with offsets `from..to` in one segment (a row of consecutive messages).

@@ -82,6 +82,7 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/expired_leases.sql") },
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/sampled_queues.sql") },
     Migration { oldest_release: "0.7.0", sql: include_str!("migrations/pending_from.sql") },
+    Migration { oldest_release: "0.7.0", sql: include_str!("migrations/earlier_deliveries.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

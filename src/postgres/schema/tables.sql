@@ -349,6 +349,7 @@ CREATE TABLE queen.durable_cursor (
   last_error text,
   lease_s integer NOT NULL DEFAULT 0,
   expired_leases integer NOT NULL DEFAULT 0,
+  earlier_deliveries bytea,
   PRIMARY KEY (group_id, partition_id)
 ) WITH (
   fillfactor = 50,
@@ -376,6 +377,8 @@ COMMENT ON COLUMN queen.durable_cursor.last_error IS
   'The last error that a consumer reported since committed or delivered_us changed.';
 COMMENT ON COLUMN queen.durable_cursor.expired_leases IS
   'Expired leases counted against the message at committed. Valid only up to attempts.';
+COMMENT ON COLUMN queen.durable_cursor.earlier_deliveries IS
+  'How often the unsettled messages were delivered before the last lease; NULL for never.';
 
 CREATE TABLE queen.dead_letter (
   id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,

@@ -7,6 +7,7 @@ mod clock;
 mod concurrent_pushes;
 mod conflation;
 mod deletion;
+mod delivery_attempts;
 mod dlq;
 mod encryption;
 pub(crate) mod fixture;

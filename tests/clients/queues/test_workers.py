@@ -95,8 +95,7 @@ def test_failed_job_is_retried_then_dead_lettered_and_others_keep_their_retries(
     for payload in ("bad", "flaky"):
         for attempt in (1, 2, 3):
             job = client.expect_job(payload)
-            # The broker counts deliveries only for the first message of a batch, which "bad" was not.
-            assert job.attempt == attempt or payload == "bad"
+            assert job.attempt == attempt
             assert effects(broker, name) == ([], None, False)
             job.finish(step(name, payload), error=None if (payload, attempt) == ("flaky", 3) else "card declined")
     broker.wait_until_consumed(queue)

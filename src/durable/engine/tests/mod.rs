@@ -381,13 +381,13 @@ impl Message {
 fn messages(reply: Reply) -> Vec<Message> {
     let Reply::Popped(popped) = reply else { panic!("expected a pop, got {reply:?}") };
     let mut messages = Vec::new();
-    for PartitionClaim { partition_id, attempt, expired_leases, slices, .. } in popped.claims {
-        for slice in slices {
+    for claim in &popped.claims {
+        for slice in &claim.slices {
             let message = |(offset, record)| Message {
-                partition_id,
+                partition_id: claim.partition_id,
                 offset,
-                attempt,
-                expired_leases,
+                attempt: claim.attempt_at(offset),
+                expired_leases: claim.expired_leases,
                 lease_id: popped.lease_id,
                 record,
             };

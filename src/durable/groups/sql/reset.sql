@@ -14,7 +14,7 @@ WITH moved AS (
         ) AS start
       ),
       lease_id = NULL, lease_until_us = 0, held_until_us = 0, retries = 0, attempts = 0, isolated_end = 0,
-      settled_us = 0, acked_us = 0, settled_count = 0
+      earlier_deliveries = NULL, settled_us = 0, acked_us = 0, settled_count = 0
   FROM queen.durable_group AS consumer
   WHERE consumer.tenant = $1 AND consumer.name = $2 AND ($3::text IS NULL OR consumer.queue = $3)
     AND stored.group_id = ANY (ARRAY[consumer.id])

@@ -41,7 +41,8 @@ WITH target AS MATERIALIZED (
   FROM target
   ON CONFLICT (group_id, partition_id) DO UPDATE
   SET committed = excluded.committed, batch_end = excluded.batch_end,
-      lease_id = NULL, lease_until_us = 0, held_until_us = 0, retries = 0, attempts = 0, isolated_end = 0
+      lease_id = NULL, lease_until_us = 0, held_until_us = 0, retries = 0, attempts = 0, isolated_end = 0,
+      earlier_deliveries = NULL
   RETURNING 1
 ), checks AS (
   -- The subject must equal the serialized form of CheckSubject::Rewound, by which it is deleted.

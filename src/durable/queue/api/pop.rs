@@ -271,13 +271,20 @@ fn put_claim(out: &mut BytesMut, popped: &Popped, claim: &PartitionClaim, is_fir
         put_text(&mut suffix, &claim.queue);
     }
     put_lease(&mut suffix, popped);
-    put_member(&mut suffix, "deliveryAttempt", u64::from(claim.attempt));
-    if claim.expired_leases > 0 {
-        put_member(&mut suffix, "expiredLeases", u64::from(claim.expired_leases));
-    }
-    put(&mut suffix, "}");
+    let shared_bytes = suffix.len();
+    let mut encoded_attempt = 0;
     for slice in &claim.slices {
         for (offset, record) in slice.records() {
+            let attempt = claim.attempt_at(offset);
+            if attempt != encoded_attempt {
+                encoded_attempt = attempt;
+                suffix.truncate(shared_bytes);
+                put_member(&mut suffix, "deliveryAttempt", u64::from(attempt));
+                if claim.expired_leases > 0 {
+                    put_member(&mut suffix, "expiredLeases", u64::from(claim.expired_leases));
+                }
+                put(&mut suffix, "}");
+            }
             put(out, if *is_first { "{" } else { ",{" });
             *is_first = false;
             put_record(out, &record, offset);

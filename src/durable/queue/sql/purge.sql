@@ -30,7 +30,8 @@ WITH owner AS (
   SELECT groups.id, target.id, target.next_offset, target.next_offset FROM groups CROSS JOIN target
   ON CONFLICT (group_id, partition_id) DO UPDATE
   SET committed = excluded.committed, batch_end = excluded.batch_end,
-      lease_id = NULL, lease_until_us = 0, held_until_us = 0, retries = 0, attempts = 0, isolated_end = 0
+      lease_id = NULL, lease_until_us = 0, held_until_us = 0, retries = 0, attempts = 0, isolated_end = 0,
+      earlier_deliveries = NULL
   WHERE stored.committed < excluded.committed
 )
 SELECT (SELECT coalesce(sum(backlog), 0) FROM target)::bigint AS purged FROM owner

@@ -7,4 +7,4 @@ SELECT unnest($1::bigint[]) AS group_id, unnest($2::bigint[]) AS partition_id,
   unnest($11::uuid[]) AS lease_id, unnest($12::bigint[]) AS isolated_end,
   unnest($13::bigint[]) AS delivered_us, unnest($14::bigint[]) AS acked_us,
   unnest($15::integer[]) AS lease_s, unnest($16::text[]) AS last_error,
-  unnest($17::integer[]) AS expired_leases
+  unnest($17::integer[]) AS expired_leases, unnest($18::bytea[]) AS earlier_deliveries

@@ -18,6 +18,7 @@ UPDATE queen.durable_cursor AS stored SET
   acked_us = new.acked_us,
   lease_s = new.lease_s,
   expired_leases = new.expired_leases,
+  earlier_deliveries = new.earlier_deliveries,
   last_error = coalesce(new.last_error, CASE
     WHEN stored.committed = new.committed AND stored.delivered_us = new.delivered_us
     THEN stored.last_error END)

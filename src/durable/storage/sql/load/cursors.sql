@@ -18,6 +18,6 @@ CROSS JOIN LATERAL (
 CROSS JOIN LATERAL (
   SELECT group_id, partition_id, committed, batch_end, lease_until_us, held_until_us, settled_us,
     settled_count, retries, attempts, lease_id, isolated_end, delivered_us, acked_us, last_error, lease_s,
-    expired_leases
+    expired_leases, earlier_deliveries
   FROM queen.durable_cursor WHERE group_id = g.id AND partition_id = key.partition_id OFFSET 0
 ) AS c

@@ -36,7 +36,7 @@ LEFT JOIN LATERAL (
   CROSS JOIN LATERAL (
     SELECT group_id, partition_id, committed, batch_end, lease_until_us, held_until_us, settled_us,
       settled_count, retries, attempts, lease_id, isolated_end, delivered_us, acked_us, last_error, lease_s,
-      expired_leases
+      expired_leases, earlier_deliveries
     FROM queen.durable_cursor WHERE group_id = g.id AND partition_id = p.id OFFSET 0
   ) AS c
   WHERE cardinality(groups.ids) <= $3 OFFSET 0

@@ -232,7 +232,7 @@ fn cursor_at(offset: i64) -> CursorState {
     CursorState { committed: offset, batch_end: offset, ..CursorState::default() }
 }
 
-/// A cursor in which every field is set.
+/// A cursor in which every number is set.
 const LEASED: CursorState = CursorState {
     isolated_end: 2,
     lease_s: 30,
@@ -244,6 +244,7 @@ const LEASED: CursorState = CursorState {
     lease_until_us: START_US * 2,
     retries: 2,
     attempts: 3,
+    earlier_deliveries: queen_durable::types::Deliveries::NONE,
     expired_leases: 1,
     held_until_us: 9,
     settled_us: START_US,

@@ -33,8 +33,10 @@ pub(crate) struct Discovery {
     selector: Selector,
     /// Whether `row` has been read from the database, which the first page does.
     pub(crate) is_loaded: bool,
-    /// `None` until the group first pops with this selector in subscription mode `new`.
+    /// `None` until the group first pops with this namespace and task.
     pub(crate) row: Option<DiscoveryRow>,
+    /// Whether the stored row has the names that the selector permits.
+    pub(crate) is_recorded: bool,
     /// Matching queues on which the group may still have to register.
     pub(crate) unvisited: VecDeque<Arc<str>>,
     /// Matching queues that may have messages, in the order in which they are served.
@@ -57,6 +59,7 @@ impl Discovery {
             selector,
             is_loaded: false,
             row: None,
+            is_recorded: false,
             unvisited: VecDeque::new(),
             ready: LinkedHashSet::new(),
             is_first_scan: true,
@@ -95,6 +98,7 @@ impl Discovery {
         if !self.is_loaded {
             self.is_loaded = true;
             self.row = page.row;
+            self.is_recorded = page.is_recorded;
         }
         self.scan_after = page.queues.get(DISCOVERY_PAGE_QUEUES - 1).cloned();
         for QueuePosition { name, .. } in page.queues {

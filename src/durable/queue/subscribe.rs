@@ -210,11 +210,11 @@ impl Planner<'_> {
     fn open_discovery(&mut self, pop: &Pop) -> Plan<DiscoveryKey> {
         let selector = selector_of(self.tenant, pop).expect("the pop is a discovery");
         self.wait_for(self.locks.group_holder(self.tenant, &pop.group))?;
-        let starts_at_new = self.start_position(pop) == StartPosition::New;
         let key = self.cache.discovery_key(&selector);
         let discovery = self.cache.discovery(key);
-        if starts_at_new && discovery.is_loaded && discovery.row.is_none() {
-            discovery.row = Some(DiscoveryRow { since_us: self.now_us, excepted: Vec::new() });
+        if discovery.is_loaded && !std::mem::replace(&mut discovery.is_recorded, true) {
+            let first_pop = DiscoveryRow { since_us: self.now_us, excepted: Vec::new() };
+            discovery.row.get_or_insert(first_pop);
             self.batch.writes.discoveries.push((selector, self.now_us));
         }
         if let Some(page) = discovery.next_page(key) {

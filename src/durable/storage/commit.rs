@@ -69,12 +69,16 @@ impl<'a> Statement<'a> {
             row.expired.dropped,
         ]);
         self.add_partitions(writes);
-        add!(self, "discoveries.sql", writes.discoveries, |(row, since_us)| [
+        let discoveries = Vec::from_iter(writes.discoveries.iter().flat_map(|(row, since_us)| {
+            row.like_patterns().into_iter().map(move |pattern| (row, since_us, pattern))
+        }));
+        add!(self, "discoveries.sql", discoveries, |&(row, since_us, ref pattern)| [
             row.tenant.as_uuid(),
             &*row.group,
             &*row.namespace,
             &*row.task,
             since_us,
+            pattern.clone(),
         ]);
         add!(self, "spool_positions.sql", writes.spool_positions, |(id, position)| [
             id,

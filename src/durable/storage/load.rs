@@ -334,6 +334,7 @@ impl Store for Storage {
             &&*after.task,
             &&*after.name,
             &(DISCOVERY_PAGE_QUEUES as i64),
+            &selector.like_patterns(),
         ];
         let row = &self.read(include_str!("sql/load/discovery.sql"), params)?[0];
         let first_pop = Option::zip(row.try_get("since_us")?, row.try_get("excepted")?);
@@ -345,6 +346,7 @@ impl Store for Storage {
             .map(|(task, name)| QueuePosition { task: task.into(), name: name.into() });
         Ok(DiscoveryLoad {
             row: first_pop.map(|(since_us, excepted)| DiscoveryRow { since_us, excepted }),
+            is_recorded: row.try_get("has_patterns")?,
             queues: queues.collect(),
         })
     }

@@ -34,7 +34,7 @@ pub(crate) use self::expiry::{
 pub(crate) use self::load::last_if_lagging;
 pub(crate) use self::rows::{
     BacklogPage, DISCOVERY_PAGE_QUEUES, DiscoveryLoad, DiscoveryRow, LeasedCursor, NO_GROUP_ID,
-    Segment, SegmentLoad, StreamKey, hash_of,
+    Segment, SegmentLoad, StreamKey, hash_of, like_patterns,
 };
 pub use self::rows::{
     BacklogScan, CursorRead, CursorState, HashRow, LeaseLookup, NewDeadLetter, NewGroup,

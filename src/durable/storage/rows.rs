@@ -34,7 +34,7 @@ pub struct WriteSet {
     pub queues: BTreeMap<i64, QueueRow>,
     pub partitions: Vec<NewPartition>,
     pub groups: Vec<NewGroup>,
-    /// First discovery pops, with their time.
+    /// The first discovery pops of a group or with a scope, and their time.
     pub discoveries: Vec<(Selector, i64)>,
     pub segments: Vec<NewSegment>,
     /// By group id and partition id.
@@ -277,7 +277,7 @@ pub struct Selector {
     pub namespace: Arc<str>,
     pub task: Arc<str>,
     pub group: Arc<str>,
-    /// The names that the pop's token may consume; `None` for all. Not stored. It is part of the key
+    /// The names that the pop's token may consume; `None` for all. It is part of the key only
     /// in memory, because a pop that finds nothing must not hide messages from pops with other tokens.
     pub(crate) permitted: Option<Arc<[Pattern]>>,
 }
@@ -297,12 +297,27 @@ impl Selector {
         self.permitted.as_ref().is_none_or(|patterns| patterns.iter().any(|one| one.matches(queue)))
     }
 
+    /// The permitted names as a parameter for `LIKE ANY`.
+    pub(super) fn like_patterns(&self) -> Vec<String> {
+        self.permitted.as_deref().map_or_else(|| vec!["%".to_owned()], like_patterns)
+    }
+
     pub fn matches(&self, queue: &QueueRow) -> bool {
         self.tenant == queue.tenant
             && self.permits(&queue.name)
             && (self.namespace.is_empty() || *self.namespace == *queue.namespace)
             && (self.task.is_empty() || *self.task == *queue.task)
     }
+}
+
+/// Converts the patterns of a token's scope to a parameter for `LIKE ANY`.
+pub(crate) fn like_patterns<'a>(patterns: impl IntoIterator<Item = &'a Pattern>) -> Vec<String> {
+    let convert = |pattern: &Pattern| {
+        let literal = pattern.text.replace('\\', r"\\").replace('%', r"\%").replace('_', r"\_");
+        if pattern.is_prefix { literal + "%" } else { literal }
+    };
+    // PostgreSQL rejects NUL, which no name contains.
+    patterns.into_iter().filter(|pattern| !pattern.text.contains('\0')).map(convert).collect()
 }
 
 /// Records a group's first discovery pop. The group reads queues created since then from their
@@ -336,6 +351,8 @@ impl QueuePosition {
 pub struct DiscoveryLoad {
     /// Valid only on the first page.
     pub row: Option<DiscoveryRow>,
+    /// Whether `row` exists, and has the names that the selector permits.
+    pub(crate) is_recorded: bool,
     /// Fewer than `DISCOVERY_PAGE_QUEUES` only on the last page.
     pub queues: Vec<QueuePosition>,
 }

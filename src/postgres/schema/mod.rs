@@ -16,6 +16,7 @@ use super::DbError;
 use super::error::error_text;
 
 const FUNCTIONS: &str = concat!(
+    include_str!("functions/absent_groups.sql"),
     include_str!("functions/advance_ids.sql"),
     include_str!("functions/advance_revision.sql"),
     include_str!("functions/after_queue_delete.sql"),
@@ -39,6 +40,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/log_group.sql"),
     include_str!("functions/now_us.sql"),
     include_str!("functions/pending_from.sql"),
+    include_str!("functions/queue_groups.sql"),
     include_str!("functions/retention_age_us.sql"),
     include_str!("functions/rewind_time.sql"),
     include_str!("functions/sampled_queues.sql"),
@@ -83,6 +85,7 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.5.0", sql: include_str!("migrations/sampled_queues.sql") },
     Migration { oldest_release: "0.7.0", sql: include_str!("migrations/pending_from.sql") },
     Migration { oldest_release: "0.7.0", sql: include_str!("migrations/earlier_deliveries.sql") },
+    Migration { oldest_release: "0.7.0", sql: include_str!("migrations/absent_groups.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

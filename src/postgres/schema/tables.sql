@@ -486,7 +486,7 @@ CREATE INDEX durable_queue_retained ON queen.durable_queue (log_group, id) WHERE
 
 -- A discovery pop registers its group on each queue it finds. In mode `new` the group would miss
 -- the first messages of a queue created between two pops, so queues created after since_us are read
--- from the beginning.
+-- from the beginning. In every mode, the row keeps their messages for the group; see queen.absent_groups.
 CREATE TABLE queen.durable_discovery (
   tenant uuid NOT NULL,
   group_name text COLLATE "C" NOT NULL,
@@ -494,13 +494,16 @@ CREATE TABLE queen.durable_discovery (
   task text COLLATE "C" NOT NULL,
   since_us bigint NOT NULL,
   excepted bigint[] NOT NULL DEFAULT '{}',
-  PRIMARY KEY (tenant, group_name, namespace, task)
+  patterns text[],
+  PRIMARY KEY (tenant, namespace, task, group_name)
 );
 
 COMMENT ON TABLE queen.durable_discovery IS
   'When a group first popped by namespace and task (empty matches any). Deleted with the group.';
 COMMENT ON COLUMN queen.durable_discovery.excepted IS
   'Queues from which the group was deleted; there it restarts like a new group.';
+COMMENT ON COLUMN queen.durable_discovery.patterns IS
+  'LIKE patterns for the queues that the tokens of those pops may consume. NULL if unknown, which matches all.';
 
 -- Vacuum must not truncate the next two tables, because that takes an exclusive lock. Values are
 -- text, since jsonb would reorder keys and reject \u0000.

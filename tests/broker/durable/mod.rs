@@ -1,5 +1,6 @@
 //! Durable queues over HTTP, with a real PostgreSQL server.
 
+mod absent_groups;
 mod access;
 mod auth;
 mod autopilot;

@@ -240,6 +240,23 @@ fn concurrent_registration_cannot_replace_a_new_stream_query() {
 }
 
 #[test]
+fn group_that_pops_by_namespace_is_awaited_only_in_permitted_queues() {
+    let database = Database::create();
+    let broker = start(&database);
+    for pattern in ["durable.consume.user.{sub}.*", "durable.consume.user.c_d"] {
+        let response = scoped(&broker, scope_of(&[pattern])).get("/api/v1/pop?namespace=user");
+        assert_eq!(response.status, 204);
+    }
+    for queue in ["user.ada.1", "user.bob.1", "user.c_d", "user.cod"] {
+        let body = json!({"items": [{"queue": queue, "payload": 1}]});
+        unscoped(&broker, "admin").post("/api/v1/push", &body).expect(201);
+    }
+    let groups = unscoped(&broker, "admin").get("/api/v1/consumer-groups").expect(200);
+    let queues = groups.as_array().unwrap().iter().map(|group| group["queueName"].clone());
+    assert_eq!(Vec::from_iter(queues), ["user.ada.1", "user.c_d"]);
+}
+
+#[test]
 fn pop_by_namespace_reads_only_permitted_queues() {
     const POP: &str = "/api/v1/pop?namespace=user&batch=10&partitions=10&autoAck=true";
     let database = Database::create();

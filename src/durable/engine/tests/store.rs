@@ -389,6 +389,7 @@ impl Store for MemoryStore {
         queues.sort();
         queues.truncate(DISCOVERY_PAGE_QUEUES);
         Ok(DiscoveryLoad {
+            is_recorded: self.discoveries.contains_key(selector),
             row: self
                 .discoveries
                 .get(selector)

@@ -19,10 +19,16 @@ FROM (
     SELECT queen.now_us() AS now_us
   ) AS clock
   CROSS JOIN (
-    SELECT stored.*, EXISTS (SELECT FROM queen.durable_cursor WHERE group_id = stored.id OFFSET 20000) AS has_many
+    SELECT stored.id, stored.queue, stored.conflation,
+           EXISTS (SELECT FROM queen.durable_cursor WHERE group_id = stored.id OFFSET 20000) AS has_many
     FROM queen.durable_group AS stored
     WHERE stored.tenant = $1::uuid AND stored.name = $2::text
       AND ($5::text[] IS NULL OR stored.queue LIKE ANY ($5::text[]))
+    UNION ALL
+    SELECT 0, queue.name, false, false
+    FROM queen.durable_queue AS queue CROSS JOIN LATERAL queen.absent_groups($1::uuid, queue.name) AS absent
+    WHERE EXISTS (SELECT FROM queen.durable_discovery WHERE tenant = $1::uuid AND group_name = $2::text)
+      AND queue.tenant = $1::uuid AND ($5::text[] IS NULL OR queue.name LIKE ANY ($5::text[])) AND absent.name = $2::text
     OFFSET 0
   ) AS grp
   LEFT JOIN LATERAL (

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use crate::storage::like_patterns;
 use queen_api::{ApiError, Request};
-use queen_auth::{Action, Class, Pattern, Scope};
+use queen_auth::{Action, Class, Scope};
 
 /// The error for a request that gave only an id. It does not name the queue.
 pub(crate) const ID_DENIED: &str = "the token's queen_scope claim does not permit consume on the \
@@ -71,12 +72,6 @@ impl NameFilter {
     pub(crate) fn patterns(&self) -> Option<Vec<String>> {
         let scope = self.scope.as_ref().filter(|_| !self.allows_all())?;
         let patterns = self.actions.iter().flat_map(|&action| scope.patterns(self.class, action));
-        // PostgreSQL rejects NUL, which no name contains.
-        Some(patterns.filter(|pattern| !pattern.text.contains('\0')).map(like_pattern).collect())
+        Some(like_patterns(patterns))
     }
-}
-
-fn like_pattern(pattern: &Pattern) -> String {
-    let literal = pattern.text.replace('\\', r"\\").replace('%', r"\%").replace('_', r"\_");
-    if pattern.is_prefix { literal + "%" } else { literal }
 }

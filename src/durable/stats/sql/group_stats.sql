@@ -1,4 +1,5 @@
--- Lists consumer groups with their total lag and progress, one row per group and queue.
+-- Lists consumer groups with their total lag and progress, one row per group and queue. That
+-- includes queen.absent_groups, with the id 0.
 --
 -- A segment is a row of consecutive messages; a partition's oldest and newest segments give its
 -- offset range (`extents`), which is read once for all groups. `pending_from` is the first offset
@@ -17,12 +18,27 @@
 -- large queue to examine, as in queue_stats.sql, $10 the total cost for queen.sampled_queues
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
-), page AS MATERIALIZED (
-  SELECT grp.* FROM queen.durable_group AS grp
+), joined AS MATERIALIZED (
+  SELECT id, queue, name, mode, from_us, created_us, conflation FROM queen.durable_group AS grp
   WHERE grp.tenant = $1::uuid AND ($4::text IS NULL OR grp.queue = $4::text)
     AND ($5::text[] IS NULL OR grp.queue LIKE ANY ($5::text[]))
     AND ($6::text IS NULL OR grp.name = $6::text) AND (grp.queue, grp.name) > ($7::text, $8::text)
-  ORDER BY grp.queue, grp.name LIMIT $2::bigint OFFSET $3::bigint
+  ORDER BY grp.queue, grp.name LIMIT $2::bigint + $3::bigint
+), searched AS MATERIALIZED (
+  -- The queues in which an absent group can be on the page.
+  SELECT queue.name FROM queen.durable_queue AS queue
+  WHERE EXISTS (SELECT FROM queen.durable_discovery WHERE tenant = $1::uuid)
+    AND queue.tenant = $1::uuid AND ($4::text IS NULL OR queue.name = $4::text)
+    AND ($5::text[] IS NULL OR queue.name LIKE ANY ($5::text[])) AND queue.name >= $7::text
+    AND (queue.name > (SELECT max(joined.queue) FROM joined HAVING count(*) = $2::bigint + $3::bigint)) IS NOT TRUE
+), page AS MATERIALIZED (
+  -- Here an absent group has a negative id, because the joins need a unique one.
+  SELECT * FROM joined
+  UNION ALL
+  SELECT -row_number() OVER (), searched.name, absent.name, 'all', NULL, absent.created_us, false
+  FROM searched CROSS JOIN LATERAL queen.absent_groups($1::uuid, searched.name) AS absent
+  WHERE ($6::text IS NULL OR absent.name = $6::text) AND (searched.name, absent.name) > ($7::text, $8::text)
+  ORDER BY queue, name LIMIT $2::bigint OFFSET $3::bigint
 ), selected AS MATERIALIZED (
   SELECT queue.id, names.queue AS name,
          greatest((queue.options->>'delay_s')::bigint, (queue.options->>'window_s')::bigint) AS delay_s
@@ -104,7 +120,7 @@ WITH clock AS MATERIALIZED (
   ) AS first_pending ON true
   GROUP BY positions.group_id
 )
-SELECT page.id, page.name, page.queue, page.mode, page.from_us, page.created_us, page.conflation,
+SELECT greatest(page.id, 0) AS id, page.name, page.queue, page.mode, page.from_us, page.created_us, page.conflation,
        coalesce(totals.members, 0) AS members, coalesce(totals.cursors, 0) AS cursors,
        coalesce(totals.lagging_partitions, 0) AS lagging_partitions,
        coalesce(totals.lag, 0) AS lag, greatest(coalesce(totals.lag_us, 0), 0) AS lag_us,

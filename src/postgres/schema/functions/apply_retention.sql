@@ -22,6 +22,7 @@ DECLARE
   queue_row record;
   partition_row record;
   last_base bigint;
+  has_absent_group boolean;
   consumed bigint;
   next_queue bigint;
   oldest_row record;
@@ -55,6 +56,7 @@ BEGIN
     END IF;
     CONTINUE WHEN queue_row.id <> ALL (queue_ids);
     scanned := scanned + 1;
+    has_absent_group := EXISTS (SELECT FROM queen.absent_groups(queue_row.tenant, queue_row.name));
     FOR partition_row IN
       SELECT id, name, expired_before FROM queen.durable_partition WHERE queue_id = at_queue AND name > at_partition
       ORDER BY queue_id, name LIMIT greatest(partitions_max - scanned, 1)
@@ -69,7 +71,9 @@ BEGIN
       ), 0)) INTO consumed
       FROM queen.durable_group AS group_row
       WHERE group_row.tenant = queue_row.tenant AND group_row.queue = queue_row.name;
-      consumed := coalesce(consumed, partition_row.expired_before, 0);
+      IF consumed IS NULL OR has_absent_group THEN
+        consumed := least(consumed, coalesce(partition_row.expired_before, 0));
+      END IF;
       LOOP
         SELECT base_offset, base_offset + count AS next_offset, created_us + queue_row.age_us AS due_us,
           queen.is_emptied(hashes, payload) AS is_empty

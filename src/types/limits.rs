@@ -366,8 +366,8 @@ pub const FETCH_WAIT_MS_MAX: u64 = 30_000;
 /// `/fetch` requests that may long-poll at the same time. Further ones get 429.
 pub const FETCHES_WAITING_MAX: usize = 64;
 
-/// How far the `safeTime` of `/partitions/changed` trails the clock. A message commits within this
-/// time of its timestamp, or never, unless it is spooled.
+/// How far the `safeTime` of `/partitions/changed` trails the clock. A batch commits within this
+/// time of its start, or never.
 pub const SAFE_TIME_MS: u64 = 5_000;
 
 // Worker threads

@@ -85,6 +85,7 @@ impl Planner<'_> {
             }
         } else {
             self.append_all(&pushes, records.collect());
+            self.batch.writes.spool_replay_us = Some(now_us);
         }
         self.batch.writes.spool_positions.insert(*spool_id, replay.to);
         Ok(SpoolReplayResult::Position(replay.to))

@@ -149,7 +149,17 @@ impl<'a> Statement<'a> {
     }
 
     fn add_messages(&mut self, writes: &'a WriteSet) {
-        if let [row] = &writes.segments[..] {
+        if let Some(stored_us) = writes.spool_replay_us {
+            add!(self, "spooled_segments.sql", writes.segments, |row| [
+                row.partition_id,
+                row.base_offset,
+                row.created_us,
+                row.count,
+                &*row.hashes,
+                &*row.payload,
+                stored_us,
+            ]);
+        } else if let [row] = &writes.segments[..] {
             add_fragment!(
                 self,
                 "segment.sql",

@@ -49,6 +49,8 @@ pub struct WriteSet {
     pub removed_cursors: Vec<(i64, i64)>,
     /// Each spool's replay position: the number of its first entry that is not yet stored.
     pub spool_positions: BTreeMap<Uuid, u64>,
+    /// The time of the batch if it replays a spool, because `segments` can then be much older.
+    pub spool_replay_us: Option<i64>,
     /// `None` deletes the key.
     pub kv: BTreeMap<StateKey, Option<KvRow>>,
     /// `None` deletes the timer.

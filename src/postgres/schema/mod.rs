@@ -86,6 +86,7 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.7.0", sql: include_str!("migrations/pending_from.sql") },
     Migration { oldest_release: "0.7.0", sql: include_str!("migrations/earlier_deliveries.sql") },
     Migration { oldest_release: "0.7.0", sql: include_str!("migrations/absent_groups.sql") },
+    Migration { oldest_release: "0.7.0", sql: include_str!("migrations/stored_time.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

@@ -281,6 +281,7 @@ CREATE TABLE queen.durable_segment (
   count integer NOT NULL CHECK (count > 0),
   hashes bytea NOT NULL,
   payload bytea NOT NULL,
+  stored_us bigint,
   PRIMARY KEY (partition_id, base_offset)
 ) WITH (
   fillfactor = 80,
@@ -308,6 +309,8 @@ COMMENT ON COLUMN queen.durable_segment.hashes IS
   'Eight-byte hash of each transaction id, so the dedup window can be loaded without payloads.';
 COMMENT ON COLUMN queen.durable_segment.payload IS
   'Messages in the segment encoding of the broker.';
+COMMENT ON COLUMN queen.durable_segment.stored_us IS
+  'The time of the commit if it replayed a spool, whose messages were accepted earlier. Otherwise NULL.';
 
 CREATE TABLE queen.durable_group (
   id bigint PRIMARY KEY,

@@ -51,6 +51,30 @@ fn timers_wait_for_a_stuck_spool_only_in_its_partitions() {
     assert_eq!(tenant.consume(), expected);
 }
 
+/// `queen tail` follows a queue in this way, with a `since` that advances while pushes are spooled.
+#[test]
+fn replayed_spool_changes_its_partition() {
+    let (database, data_dir) = (Database::create(), DataDir::empty());
+    let broker = start_with_key(&database, &data_dir, "1");
+    let tenant = Tenant::on(&broker);
+    tenant.configure(json!({}));
+    let changed = |since: &Value| {
+        let body = json!({"entries": [{"queue": "q", "since": since}]});
+        tenant.post("partitions/changed", body).expect(200)
+    };
+    set_paused(&tenant, true);
+    assert_eq!(tenant.post("push", push("q", "a")).expect(201)[0]["status"], "buffered");
+    let accepted = Timestamp::now();
+    let mut since = Value::Null;
+    eventually_within(WAIT_TIMEOUT, "the safe time passes the push", || {
+        since = changed(&since)["safeTime"].take();
+        time(&since) > accepted + Duration::from_millis(100)
+    });
+    set_paused(&tenant, false);
+    wait_until_drained(&broker);
+    assert_fields(&changed(&since)["entries"], json!([{"partitions": [{"lastOffset": 0}]}]));
+}
+
 /// Otherwise a later step of the replay could not recognize a retry of the message.
 #[test]
 #[ignore = "slow"]

@@ -51,8 +51,8 @@ struct Entry {
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ChangesResponse")]
 struct Response<'a> {
-    /// Except for spooled messages, every message with an earlier timestamp is already visible, or
-    /// will never commit. Clients pass it as the next `since`.
+    /// Every write with an earlier time is already visible, or will never commit. A spooled message
+    /// is written when it is replayed. Clients pass it as the next `since`.
     safe_time: MicroTimestamp,
     safe_time_degraded: bool,
     entries: Vec<ChangedPage<'a>>,

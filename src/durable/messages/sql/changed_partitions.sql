@@ -8,10 +8,11 @@ LEFT JOIN LATERAL (
 ) AS found ON true
 LEFT JOIN LATERAL (
   SELECT stored.name, stored.id, oldest.first_offset, newest.next_offset AS next_offset,
-         coalesce(newest.created_us, stored.created_us) AS written_us
+         coalesce(newest.stored_us, stored.created_us) AS written_us
   FROM queen.durable_partition AS stored
   LEFT JOIN LATERAL (
-    SELECT segment.base_offset + segment.count AS next_offset, segment.created_us
+    SELECT segment.base_offset + segment.count AS next_offset,
+           greatest(segment.created_us, segment.stored_us) AS stored_us
     FROM queen.durable_segment AS segment WHERE segment.partition_id = stored.id
     ORDER BY segment.base_offset DESC LIMIT 1
   ) AS newest ON true
@@ -21,6 +22,6 @@ LEFT JOIN LATERAL (
   ) AS oldest ON true
   WHERE stored.queue_id = found.id
     AND ($3::text IS NULL OR stored.name > $3::text)
-    AND ($4::bigint IS NULL OR coalesce(newest.created_us, stored.created_us) >= $4::bigint)
+    AND ($4::bigint IS NULL OR coalesce(newest.stored_us, stored.created_us) >= $4::bigint)
   ORDER BY stored.name LIMIT $5::bigint
 ) AS part ON true

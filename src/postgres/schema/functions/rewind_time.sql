@@ -32,8 +32,11 @@ BEGIN
       AND greatest(lease_until_us, held_until_us) > now_us;
   END LOOP;
 
-  UPDATE queen.durable_segment SET created_us = now_us, payload = queen.limit_message_times(payload, now_us)
-  WHERE created_us > now_us;
+  UPDATE queen.durable_segment SET
+    created_us = least(created_us, now_us),
+    stored_us = CASE WHEN stored_us IS NOT NULL THEN now_us END,
+    payload = queen.limit_message_times(payload, now_us)
+  WHERE greatest(created_us, stored_us) > now_us;
   UPDATE queen.dead_letter SET
     failed_us = now_us,
     expired_us = CASE WHEN expired_us > now_us THEN now_us ELSE expired_us END,

@@ -263,6 +263,19 @@ fn claims_exclude_pops_and_claims() {
 }
 
 #[test]
+fn replay_for_another_group_is_no_backlog() {
+    let stream = Stream::on(Tenant::new());
+    stream.commit(stream.cycle("c", 3));
+    let failed = &stream.tenant.pop("q", "batch=1")[0];
+    let ack = json!({
+        "transactionId": failed["transactionId"], "partitionId": failed["partitionId"], "status": "dlq",
+    });
+    stream.tenant.post("ack/batch", json!({"acknowledgments": [ack]})).expect(200);
+    assert_eq!(stream.tenant.post("dlq/replay", json!({"queue": "q"})).expect(200)["moved"], 1);
+    stream.claim("claimed");
+}
+
+#[test]
 fn other_tenants_cannot_use_a_query() {
     let owner = Stream::on(Tenant::new());
     owner.commit(json!({"state_ops": [upsert("secret", 1)]}));

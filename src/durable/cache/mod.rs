@@ -248,8 +248,17 @@ impl Cache {
         if let Some(partition) = self.find_partition(id) {
             self.queue_mut(partition.queue).update_partition(id, |cached| {
                 cached.first_offset = cached.first_offset.max(first_offset.min(cached.next_offset));
+                cached.reservations.trim(cached.first_offset);
             });
         }
+    }
+
+    /// Reserves a message that was just appended, and so is pending for its recipient.
+    pub(crate) fn reserve(&mut self, partition: PartitionRef, offset: i64, group: &str) {
+        let cached = self.partition_mut(partition);
+        cached.reservations.push(offset..offset + 1, group);
+        let bytes = cached.memory_bytes();
+        self.usage.charge(CacheEntry::Partition(partition), bytes);
     }
 
     /// The first unexpired offset that some group has not consumed.

@@ -7,11 +7,13 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 
 use hashbrown::{HashMap, HashSet};
+use roaring::RoaringTreemap;
 
 use super::DiscoveryKey;
 use super::ready::ReadySet;
 use crate::storage::{
     CheckSubject, CursorState, ExpiredOffsets, PartitionRow, QueueLoad, QueueName, QueueRow,
+    Reservations, count_from,
 };
 use crate::types::QueueOptions;
 use queen_types::limits::GROUPS_MAX;
@@ -82,6 +84,7 @@ pub(crate) struct CachedPartition {
     pub(crate) written_us: i64,
     /// `None` until a message has its own TTL or expires.
     pub(crate) expired: Option<Box<ExpiredOffsets>>,
+    pub(crate) reservations: Reservations,
     /// Whether an expiry check of the partition's oldest messages is known to be scheduled.
     pub(crate) has_head_check: bool,
     /// Whether every stored cursor is in `cursors`, so that other groups are at offset 0.
@@ -155,7 +158,7 @@ impl CachedQueue {
     /// Returns [`CachedQueue::backlog`], counting it first if the cache has the data.
     pub(crate) fn count_backlog(&mut self) -> Option<i64> {
         if self.backlog.is_none() && self.can_scan_inline() {
-            let groups = self.group_ids.len();
+            let groups = &self.group_ids;
             self.backlog = Some(self.partitions.values().map(|one| one.backlog(groups)).sum());
         }
         self.backlog
@@ -168,9 +171,9 @@ impl CachedQueue {
         let Some(backlog) = self.backlog.as_mut().filter(|_| partition.has_all_cursors) else {
             return change(partition);
         };
-        *backlog -= partition.backlog(self.group_ids.len());
+        *backlog -= partition.backlog(&self.group_ids);
         change(partition);
-        *backlog += partition.backlog(self.group_ids.len());
+        *backlog += partition.backlog(&self.group_ids);
     }
 
     /// Marks a partition as ready for every group.
@@ -257,6 +260,7 @@ impl CachedPartition {
             written_us: row.written_us,
             cursors: row.cursors,
             expired: row.expired,
+            reservations: row.reservations,
             has_head_check: false,
             has_all_cursors: !row.omits_cursors,
             has_appends: false,
@@ -349,12 +353,28 @@ impl CachedPartition {
         self.expired.as_ref().map_or(slowest, |expired| expired.skip(slowest))
     }
 
-    /// Counts the unexpired messages that at least one group has not consumed.
-    fn backlog(&self, groups: usize) -> i64 {
-        let start = self.backlog_start(groups);
-        self.next_offset
-            - start
-            - self.expired.as_ref().map_or(0, |expired| expired.holes_from(start))
+    /// See [`PartitionExpiry::counted_holes`](crate::storage::PartitionExpiry::counted_holes).
+    pub(crate) fn counted_holes(&self) -> RoaringTreemap {
+        let holes = self.expired.as_ref().map(|expired| expired.holes.clone());
+        self.reservations.remove_from(holes.unwrap_or_default())
+    }
+
+    /// Counts the unexpired messages that at least one group has yet to consume, as `queen.backlog`
+    /// does.
+    fn backlog(&self, groups: &HashMap<Arc<str>, i64>) -> i64 {
+        assert!(self.has_all_cursors, "validation loaded them");
+        let expired = self.expired.as_ref();
+        let start = self.slowest(groups.len()).max(expired.map_or(0, |expired| expired.before));
+        let mut reserved = self.reservations.within(start..self.next_offset).peekable();
+        let holes = match reserved.peek() {
+            None => expired.map_or(0, |expired| expired.holes_from(start)),
+            Some(_) => count_from(&self.counted_holes(), start),
+        };
+        let consumed = reserved.map(|(range, group)| {
+            let committed = groups.get(group).map_or(i64::MAX, |&id| self.cursor(id).committed);
+            committed.clamp(range.start, range.end) - range.start
+        });
+        self.next_offset - start - holes - consumed.sum::<i64>()
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -363,6 +383,7 @@ impl CachedPartition {
                 + expired.holes.serialized_size()
                 + 32 * expired.deferred.len()
         });
-        2 * size_of::<CachedPartition>() + expired + self.name.len() + size_of_val(&*self.cursors)
+        let optional = expired + self.reservations.memory_bytes();
+        2 * size_of::<CachedPartition>() + optional + self.name.len() + size_of_val(&*self.cursors)
     }
 }

@@ -1,5 +1,6 @@
 //! Plans replays, which move dead letters back into a queue. A worker first reads the dead letters.
-//! Each is then appended like an ordinary push, and deleted in the same commit.
+//! Each is then appended like an ordinary push, and deleted in the same commit. The new message is
+//! reserved for the group that failed, if its queue still has that group.
 //!
 //! `engine::dispatch` calls [`Planner::replay_dead_letters`], and again once the worker has read
 //! them. The reply is sent after the batch has committed.
@@ -15,8 +16,8 @@ use crate::queue::task::{StepOutcome, Task, TaskKind};
 use crate::storage::StoredDeadLetter;
 use crate::storage::cipher::AssociatedData;
 use crate::types::{
-    BulkReplay, Cancellation, PayloadError, Record, Replay, ReplayOutcome, Replayed, is_intact,
-    records, replay_transaction_id,
+    BulkReplay, Cancellation, Lifetime, PayloadError, Record, Replay, ReplayOutcome, Replayed,
+    is_intact, records, replay_transaction_id,
 };
 use queen_types::RequestError;
 
@@ -40,6 +41,7 @@ impl Planner<'_> {
         let mut errors = Vec::new();
         for mut entry in page.rows {
             if let Replay::ById { queue, partition, .. } = replay {
+                entry.has_group &= queue.as_ref().is_none_or(|name| *name == entry.queue);
                 entry.queue = queue.clone().unwrap_or(entry.queue);
                 entry.partition = partition.clone().unwrap_or(entry.partition);
             }
@@ -65,7 +67,6 @@ impl Planner<'_> {
             }
             more |= readable.len() < count || full_before > 0;
         }
-        let repeated: usize = readable.iter().map(|(entry, _)| entry.duplicate_ids.len()).sum();
         Ok(self.move_dead_letters(readable)?.map(|mut moved| match replay {
             Replay::Newest(address) => moved
                 .pop()
@@ -77,7 +78,7 @@ impl Planner<'_> {
                 let duplicates = moved.iter().filter(|one| one.duplicate).count() as u64;
                 ReplayOutcome::Bulk(BulkReplay {
                     moved: moved.len() as u64 - duplicates,
-                    duplicates: duplicates + repeated as u64,
+                    duplicates,
                     unreadable: errors.len() as u64,
                     more,
                 })
@@ -127,13 +128,26 @@ impl Planner<'_> {
     /// Appends the records with new ids and the current time, and deletes their dead letters.
     fn move_dead_letters(
         &mut self,
-        entries: Vec<(StoredDeadLetter, Record)>,
+        mut entries: Vec<(StoredDeadLetter, Record)>,
     ) -> Plan<Result<Vec<Replayed>, RequestError>> {
+        collect_all(entries.iter_mut().filter(|(entry, _)| entry.has_group).map(|(entry, _)| {
+            let queue = self.queue(&entry.queue)?;
+            entry.has_group = self.group(queue, &entry.group)?.is_some();
+            Ok(())
+        }))?;
+        // A pop ends before a message of another group, so those of one group are put together. Each
+        // group still receives its messages in the order of their dead letters.
+        for reserved in entries.chunk_by_mut(|(a, _), (b, _)| a.has_group && b.has_group) {
+            reserved.sort_by(|(a, _), (b, _)| a.group.cmp(&b.group));
+        }
         let records = Vec::from_iter(entries.iter().map(|(entry, record)| Record {
             message_id: self.ids.next(self.now_us),
             transaction_id: replay_transaction_id(entry.id).into_string().into(),
             created_us: self.now_us,
-            lifetime: Some(record.next_lifetime(bytes::Bytes::new())),
+            lifetime: Some(Box::new(Lifetime {
+                recipient: entry.has_group.then(|| entry.group.to_string().into()),
+                ..*record.next_lifetime(bytes::Bytes::new())
+            })),
             ..record.clone()
         }));
         let tenant = self.tenant;
@@ -158,7 +172,6 @@ impl Planner<'_> {
                 self.batch.keep_encrypted.insert(record.message_id);
             }
             self.batch.writes.replayed_dead_letters.push(entry.id);
-            self.batch.writes.replayed_dead_letters.extend(&entry.duplicate_ids);
         }
         let results = self.append_all(&pushes, records).into_iter().zip(pushes).zip(entries);
         Ok(Ok(Vec::from_iter(results.map(|((appended, push), (entry, original))| Replayed {

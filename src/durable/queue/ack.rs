@@ -277,6 +277,7 @@ impl Planner<'_> {
         let options = self.options(cursor.partition.queue);
         let mut settled = settle(&state, options, self.is_conflated(cursor), time, &items);
         let after = &mut settled.state;
+        after.settled_count -= self.count_reserved(cursor, state.committed..after.committed);
         if settled.released
             && after.committed < after.batch_end
             && let Some(offset) = unprocessed_from(&items, &settled.outcomes)

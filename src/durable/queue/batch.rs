@@ -125,6 +125,7 @@ impl PendingBatch {
                     created_us: now_us,
                 },
                 expired: *cached.expired.clone().unwrap_or_default(),
+                counted_holes: cached.counted_holes(),
                 positions: cached.positions().chain([0, cached.holes_end()]).collect(),
             });
             self.writes.expired_offsets.extend(row.map(|row| (id, row)));

@@ -31,7 +31,7 @@ impl Planner<'_> {
     /// The number of undelivered messages that these acks skip. `None` unless they end the lease of
     /// a conflating group without a dead letter.
     pub(super) fn count_conflated(&self, cursor: CursorRef, settled: &Settled) -> Option<u64> {
-        let count = settled.state.committed.abs_diff(self.cache.cursor(cursor).committed);
+        let count = settled.state.settled_count.abs_diff(self.cache.cursor(cursor).settled_count);
         count
             .checked_sub(1)
             .filter(|_| settled.released && settled.failed.is_empty() && self.is_conflated(cursor))
@@ -46,7 +46,11 @@ impl Planner<'_> {
         let partition = cursor.partition;
         let backlog = self.cache.partition(partition).unconsumed(cursor.group_id);
         let mut newest = self.newest_visible(partition, backlog.clone())?;
-        while newest > backlog.start {
+        loop {
+            newest = self.own_range(cursor, backlog.start..newest + 1).end - 1;
+            if newest == backlog.start {
+                break;
+            }
             if !self.cache.partition(partition).is_expired(newest) {
                 let due = self.due_for_pop(cursor, newest..newest + 1, waiting_since_us)?;
                 if due.is_empty() {

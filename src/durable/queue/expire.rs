@@ -101,7 +101,8 @@ impl Planner<'_> {
     }
 
     /// Returns the range of a group's next `count` live messages, after expiring the others in it.
-    /// The range ends before an expired message that the pop must leave to the expiry scan.
+    /// The range ends before an expired message that the pop must leave to the expiry scan, and
+    /// before one that is reserved for another group.
     pub(super) fn live_range(
         &mut self,
         cursor: CursorRef,
@@ -110,16 +111,21 @@ impl Planner<'_> {
     ) -> Plan<Range<i64>> {
         let CursorRef { partition, group_id } = cursor;
         if !self.uses_expiry(partition) {
+            self.pass_over_reserved(cursor);
             let Range { start, end } = self.cache.partition(partition).unconsumed(group_id);
-            return Ok(start..end.min(start + count));
+            return Ok(start..self.end_before_reserved(cursor, start..end.min(start + count)));
         }
         let mut lookahead = 0;
         loop {
             self.dispose_deferred(partition, Some(group_id))?;
             self.skip_holes(cursor);
+            if self.pass_over_reserved(cursor) {
+                continue;
+            }
             let cached = self.cache.partition(partition);
             let Range { start, end } = cached.unconsumed(group_id);
-            let live = (start..end.min(start + count + SPANNED_HOLES_MAX))
+            let end = end.min(start + count + SPANNED_HOLES_MAX);
+            let live = (start..self.end_before_reserved(cursor, start..end))
                 .filter(|&offset| !cached.is_expired(offset));
             let end = live.take(count as usize).last().map_or(start, |last| last + 1);
             let is_start_live = !cached.is_expired(start);
@@ -279,8 +285,10 @@ impl Planner<'_> {
         let expired_consumed =
             cached.expired.as_ref().is_some_and(|expired| offset < expired.consumed_before)
                 && ttl.cutoff.covers(record.created_us, record.ttl_ms());
+        let names = &self.cache.queue(partition.queue).group_names;
         let (mut deferred, mut waiting): (Vec<i64>, Vec<i64>) = groups
             .iter()
+            .filter(|&id| record.recipient().is_none_or(|name| name == names[id].as_bytes()))
             .filter(|&&group_id| {
                 let state = cached.cursor(group_id);
                 state.committed <= offset && (!expired_consumed || offset < state.batch_end)

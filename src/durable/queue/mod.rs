@@ -19,6 +19,7 @@ pub(super) mod planner;
 pub(super) mod pop;
 pub(super) mod push;
 mod read;
+mod reserved;
 pub(super) mod search;
 pub(super) mod settle;
 pub(super) mod subscribe;

@@ -71,8 +71,9 @@ pub(super) struct Selection {
     workers: Option<usize>,
     /// For a discovery, the number of other queues that may have messages.
     pub(super) other_ready: usize,
-    /// A partition's messages end before a repeated transaction id, so waiting cannot add any.
-    has_repeated_id: bool,
+    /// A partition's messages end before a repeated transaction id or before a message of another
+    /// group, so waiting cannot add any.
+    is_cut_short: bool,
 }
 
 impl Selection {
@@ -129,7 +130,7 @@ impl Planner<'_> {
             omits_batch: pop.omits_batch,
             workers: None,
             other_ready: 0,
-            has_repeated_id: false,
+            is_cut_short: false,
         };
         let sized_group = pop.autopilot.then(|| self.apply_autopilot(pop, &mut selection));
         self.scratch.pop_expiry_work.get_or_insert(0);
@@ -154,7 +155,7 @@ impl Planner<'_> {
         }
         let min_wait_ms = queue.map_or(0, |queue| self.options(queue).min_pop_wait_ms);
         let until_us = wait_us.end.min(wait_us.start + i64::from(min_wait_ms) * 1_000);
-        if self.now_us < until_us && !selection.has_full_batch() && !selection.has_repeated_id {
+        if self.now_us < until_us && !selection.has_full_batch() && !selection.is_cut_short {
             return Ok(PopOutcome::Filling { until_us });
         }
         let queue = queue.map(|queue| self.cache.queue(queue).name.clone());
@@ -350,8 +351,9 @@ impl Planner<'_> {
             && let Some(end) = messages.first_repeated_id()
         {
             messages.truncate(end);
-            selection.has_repeated_id = true;
+            selection.is_cut_short = true;
         }
+        selection.is_cut_short |= !is_conflated && self.count_reserved(cursor, end..end + 1) > 0;
         if messages.bytes > selection.bytes_left && !selection.picks.is_empty() {
             selection.bytes_left = 0;
         } else if let Err(error) = self.decrypt(partition, &mut messages) {

@@ -326,6 +326,12 @@ impl Planner<'_> {
             self.cache.index_message(partition.id, appended.offset, hash, record.created_us);
         }
         self.events(partition.queue).traffic.pushed += 1;
+        if let Some(recipient) = record.recipient() {
+            let (offset, group) = (appended.offset, String::from_utf8_lossy(recipient));
+            self.cache.reserve(partition, offset, &group);
+            let reserved = self.batch.writes.reservations.entry(partition.id).or_default();
+            reserved.push(offset..offset + 1, &group);
+        }
         self.watch_message(partition, &record);
         self.batch.bytes += record.packed_bytes();
         self.batch.unpacked.entry(partition).or_insert_with(Vec::new).push(record);

@@ -360,6 +360,11 @@ pub(crate) fn expire(before: &CursorState, offset: i64, now_us: i64) -> CursorSt
     state
 }
 
+/// Like [`expire`], for messages of other groups, which do not count as settled.
+pub(crate) fn pass_over(before: &CursorState, offset: i64) -> CursorState {
+    CursorState { settled_count: before.settled_count, ..expire(before, offset, before.settled_us) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio_postgres::types::ToSql;
 
 use super::connection::TASK_TIMEOUT_MS;
+use super::expiry::count_from;
 use super::{CommitTimeout, NewGroup, Storage, WriteSet};
 use crate::clock::broker_now_us;
 use crate::types::StartPosition;
@@ -112,7 +113,7 @@ impl<'a> Statement<'a> {
             row.expired.before,
             row.expired.encode(),
             row.array(|offset| offset),
-            row.array(|offset| row.expired.holes_from(offset))
+            row.array(|offset| count_from(&row.counted_holes, offset))
         ]);
     }
 
@@ -226,6 +227,14 @@ impl<'a> Statement<'a> {
             row.reason.expiry().map(|(_, source)| source),
         ]);
         add!(self, "replayed_dead_letters.sql", writes.replayed_dead_letters, |id| [id]);
+        let reserved = Vec::from_iter(writes.reservations.iter().flat_map(|(&id, ranges)| {
+            ranges
+                .within(0..i64::MAX)
+                .map(move |(range, group)| (id, range.start, range.end, group))
+        }));
+        add!(self, "reservations.sql", reserved, |&(id, start, end, group)| [
+            id, start, end, group
+        ]);
     }
 
     fn add_state(&mut self, writes: &'a WriteSet) {

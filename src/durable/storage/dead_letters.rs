@@ -1,18 +1,17 @@
 //! Loads dead letters from PostgreSQL so that they can be replayed, that is, pushed again.
 
 use bytes::Bytes;
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashSet;
 use tokio_postgres::{Error, Row};
 use uuid::Uuid;
 
 use super::{Params, Store};
 use crate::storage::replace_nul;
-use crate::types::{Cancellation, DEFAULT_PARTITION, DeadLetterFilter, Replay, records};
+use crate::types::{
+    Cancellation, DEFAULT_PARTITION, DeadLetterFilter, QUEUE_MODE_GROUP, Replay, records,
+};
 use queen_postgres::DbError;
 use queen_types::limits::{DLQ_BULK_BYTES_MAX, DLQ_BULK_ROWS_MAX};
-
-/// A bulk replay takes no further message once it deletes this many dead letters.
-const REMOVED_ROWS_MAX: usize = 16 * DLQ_BULK_ROWS_MAX as usize;
 
 /// Dead letters that a filter examines per statement.
 const STEP_ROWS: i64 = 4_096;
@@ -37,8 +36,9 @@ pub struct StoredDeadLetter {
     pub group: Box<str>,
     /// The message, encoded as a segment with one record.
     pub record: Bytes,
-    /// In a bulk replay, the other matching dead letters of the same message.
-    pub duplicate_ids: Vec<i64>,
+    /// `false` if `group` is only a label: for a timer, a spooled message, or a message that expired
+    /// in a queue without groups.
+    pub has_group: bool,
 }
 
 impl StoredDeadLetter {
@@ -48,16 +48,17 @@ impl StoredDeadLetter {
 
     fn from_row(row: &Row) -> Result<StoredDeadLetter, Error> {
         let partition: Option<Box<str>> = row.try_get("partition")?;
+        let offset = row.try_get("message_offset")?;
         Ok(StoredDeadLetter {
             id: row.try_get("id")?,
             queue: row.try_get("queue")?,
             // Dead letters can outlive their partition.
             partition: partition.unwrap_or_else(|| DEFAULT_PARTITION.into()),
             partition_id: row.try_get("partition_id")?,
-            offset: row.try_get("message_offset")?,
+            offset,
             group: row.try_get("group_name")?,
             record: Bytes::copy_from_slice(row.try_get("record")?),
-            duplicate_ids: Vec::new(),
+            has_group: offset >= 0,
         })
     }
 }
@@ -143,46 +144,26 @@ pub(super) fn find(
             rows
         }
     };
-    let rows = rows.iter().map(StoredDeadLetter::from_row).collect::<Result<_, _>>()?;
-    let page = DeadLetterPage { rows, more };
-    match replay {
-        Replay::Matching(filter) => group_by_message(store, filter, page),
-        Replay::ById { .. } | Replay::Newest(_) => Ok(page),
-    }
+    let mut rows = rows.iter().map(StoredDeadLetter::from_row).collect::<Result<Vec<_>, _>>()?;
+    mark_without_group(store, tenant, &mut rows)?;
+    Ok(DeadLetterPage { rows, more })
 }
 
-/// Keeps the oldest dead letter of each message, and gives it the ids of the others. That includes
-/// those beyond the page, which would otherwise make a later request append the message again.
-fn group_by_message(
+/// A message that expires in a queue without groups gets the name of the default group, which may
+/// have been registered since.
+fn mark_without_group(
     store: &mut dyn Store,
-    filter: &DeadLetterFilter,
-    mut page: DeadLetterPage,
-) -> Result<DeadLetterPage, DbError> {
-    let page_ids = Vec::from_iter(page.rows.iter().map(|entry| entry.id));
-    let rows = store.read(
-        include_str!("sql/load/dead_letters_of_messages.sql"),
-        &[&page_ids, &filter.group, &filter.from_us, &filter.last_us],
-    )?;
-    let mut ids_by_message = HashMap::<(i64, i64), Vec<i64>>::new();
-    for row in rows {
-        let message = (row.try_get("partition_id")?, row.try_get("message_offset")?);
-        ids_by_message.insert(message, row.try_get("ids")?);
+    tenant: Uuid,
+    entries: &mut [StoredDeadLetter],
+) -> Result<(), DbError> {
+    let named = entries.iter().filter(|entry| *entry.group == *QUEUE_MODE_GROUP);
+    let ids = Vec::from_iter(named.map(|entry| entry.id));
+    if ids.is_empty() {
+        return Ok(());
     }
-    let mut removed = HashSet::new();
-    for mut entry in std::mem::take(&mut page.rows) {
-        if removed.contains(&entry.id) {
-            continue;
-        }
-        if removed.len() >= REMOVED_ROWS_MAX {
-            page.more = true;
-            break;
-        }
-        let message = (entry.partition_id, entry.offset);
-        entry.duplicate_ids = ids_by_message.remove(&message).unwrap_or_default();
-        entry.duplicate_ids.retain(|&id| id != entry.id);
-        removed.insert(entry.id);
-        removed.extend(entry.duplicate_ids.iter().copied());
-        page.rows.push(entry);
-    }
-    Ok(page)
+    let sql = include_str!("sql/load/dead_letters_without_group.sql");
+    let rows = store.read(sql, &[&tenant, &ids])?;
+    let older = rows.iter().map(|row| row.try_get("id")).collect::<Result<HashSet<i64>, _>>()?;
+    entries.iter_mut().for_each(|entry| entry.has_group &= !older.contains(&entry.id));
+    Ok(())
 }

@@ -38,8 +38,7 @@ impl ExpiredOffsets {
 
     /// Counts the entries of `holes` at or after `offset`.
     pub(crate) fn holes_from(&self, offset: i64) -> i64 {
-        let earlier = (offset as u64).checked_sub(1).map_or(0, |last| self.holes.rank(last));
-        (self.holes.len() - earlier) as i64
+        count_from(&self.holes, offset)
     }
 
     /// The first offset at or after `offset` that has not expired.
@@ -93,11 +92,20 @@ impl ExpiredOffsets {
     }
 }
 
+/// Counts the entries at or after `offset`.
+pub(crate) fn count_from(offsets: &RoaringTreemap, offset: i64) -> i64 {
+    let earlier = (offset as u64).checked_sub(1).map_or(0, |last| offsets.rank(last));
+    (offsets.len() - earlier) as i64
+}
+
 /// A partition row whose expired offsets have changed.
 #[derive(Debug)]
 pub struct PartitionExpiry {
     pub(crate) partition: NewPartition,
     pub(crate) expired: ExpiredOffsets,
+    /// The holes that are not reserved. A backlog counts reserved messages by their recipient's
+    /// cursor alone, so that none is subtracted twice.
+    pub(crate) counted_holes: RoaringTreemap,
     /// Zero, the position of each cursor, and the end of the holes, which a seek or a new group can
     /// pass without changing this row. Statistics need the number of holes after each.
     pub(crate) positions: BTreeSet<i64>,

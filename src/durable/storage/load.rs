@@ -476,5 +476,6 @@ fn partition_of(rows: &[Row]) -> Result<Option<PartitionRow>, DbError> {
         cursors: cursors_of(rows)?,
         omits_cursors: first.try_get("omits_cursors")?,
         expired: ExpiredOffsets::from_row(first)?,
+        reservations: Reservations::from_row(first)?,
     }))
 }

@@ -15,6 +15,7 @@ mod dead_letters;
 mod expiry;
 pub mod lease_id;
 mod load;
+mod reservations;
 mod rows;
 mod state;
 mod store;
@@ -29,9 +30,10 @@ pub use self::dead_letters::StoredDeadLetter;
 pub(crate) use self::dead_letters::{DeadLetterPage, matching_dead_letters};
 pub(crate) use self::expiry::{
     CheckScan, CheckSubject, ExpiredOffsets, ExpiryCheck, PartitionExpiry, TenantChecks,
-    expired_counts_of,
+    count_from, expired_counts_of,
 };
 pub(crate) use self::load::last_if_lagging;
+pub use self::reservations::Reservations;
 pub(crate) use self::rows::{
     BacklogPage, DISCOVERY_PAGE_QUEUES, DiscoveryLoad, DiscoveryRow, LeasedCursor, NO_GROUP_ID,
     Segment, SegmentLoad, StreamKey, hash_of, like_patterns,

@@ -12,7 +12,9 @@ use bytes::Bytes;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use super::{ExpiredOffsets, ExpiryCheck, PartitionExpiry, StateKey, TenantUsage, Timer};
+use super::{
+    ExpiredOffsets, ExpiryCheck, PartitionExpiry, Reservations, StateKey, TenantUsage, Timer,
+};
 pub use crate::types::QueueName;
 use crate::types::{
     DeadLetterReason, Deliveries, ExpiredCounts, KvRow, QueueOptions, StartPosition, StreamValue,
@@ -37,6 +39,8 @@ pub struct WriteSet {
     /// The first discovery pops of a group or with a scope, and their time.
     pub discoveries: Vec<(Selector, i64)>,
     pub segments: Vec<NewSegment>,
+    /// The reserved messages of `segments`, by partition id.
+    pub reservations: BTreeMap<i64, Reservations>,
     /// By group id and partition id.
     pub cursors: BTreeMap<(i64, i64), CursorState>,
     /// The errors that consumers reported for unsettled messages of `cursors`.
@@ -76,6 +80,7 @@ impl WriteSet {
             + self.groups.len()
             + self.discoveries.len()
             + self.segments.len()
+            + self.reservations.len()
             + self.cursors.len()
             + self.dead_letters.len()
             + self.replayed_dead_letters.len()
@@ -163,6 +168,7 @@ pub struct PartitionRow {
     /// The cursors were not read, because the queue has many groups.
     pub omits_cursors: bool,
     pub expired: Option<Box<ExpiredOffsets>>,
+    pub reservations: Reservations,
 }
 
 /// Reads the cursor of one group in a partition, or those of all groups.

@@ -160,7 +160,7 @@ impl Planner<'_> {
             return Err(ClaimStatus::Busy { until_us: state.lease_until_us });
         }
         let unread = self.cache.partition(cursor.partition).unconsumed(cursor.group_id);
-        unread.is_empty().then_some(cursor).ok_or(ClaimStatus::Backlog)
+        self.own_range(cursor, unread).is_empty().then_some(cursor).ok_or(ClaimStatus::Backlog)
     }
 
     /// Returns `None` unless the partition belongs to the source queue of the query.

@@ -17,7 +17,7 @@ pub enum Replay {
         partition: Option<Box<str>>,
     },
     /// The first matching dead letters that fit in one commit and in their queues, to their original
-    /// partitions. A message with several matching dead letters is appended once.
+    /// partitions.
     Matching(DeadLetterFilter),
 }
 
@@ -75,8 +75,7 @@ pub struct Replayed {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BulkReplay {
     pub(crate) moved: u64,
-    /// Removed from the DLQ, but deduplicated in the destination, or a further dead letter of a
-    /// message that was moved.
+    /// Removed from the DLQ, but deduplicated in the destination.
     pub(crate) duplicates: u64,
     /// Left in the DLQ because they are corrupt or cannot be decrypted.
     pub(crate) unreadable: u64,

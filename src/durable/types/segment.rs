@@ -4,9 +4,11 @@
 //! ```text
 //! message   u32 length of the rest, u8 flags, i64 created (microseconds), 16 bytes id,
 //!           u16 length and transaction id, [16 bytes trace id], [u16 length and producer],
-//!           [u64 TTL (milliseconds, all ones for none), u32 deaths, u16 length and path], payload
+//!           [u64 TTL (milliseconds, all ones for none), u32 deaths, u16 length and path],
+//!           [u16 length and recipient], payload
 //! flags     1: has a trace id, 2: has a producer, 4: the payload is encrypted, 8: has a lifetime,
-//!           16: is overdue, which has no field and is ignored before 0.7.3
+//!           16: is overdue, which has no field and is ignored before 0.7.3,
+//!           32: has a recipient, only together with 8 and from 0.8.0
 //! ```
 //! Integers are little-endian. The format is persistent: the only allowed change is a new flag.
 
@@ -20,9 +22,10 @@ const HAS_PRODUCER: u8 = 2;
 const IS_ENCRYPTED: u8 = 4;
 const HAS_LIFETIME: u8 = 8;
 const IS_OVERDUE: u8 = 16;
+const HAS_RECIPIENT: u8 = 32;
 
 /// A prefix of this length has all of a message except the end of its payload. The fields before
-/// the payload take less than 10 KiB, most of it for the longest path.
+/// the payload take less than 11 KiB, most of it for the longest path.
 pub(crate) const HEADER_BYTES: usize = 16 << 10;
 
 /// One stored message. Its `Bytes` fields share the segment's buffer.
@@ -53,7 +56,12 @@ impl Record {
         self.lifetime.as_ref().is_some_and(|lifetime| lifetime.is_overdue)
     }
 
-    /// The lifetime of a replayed or republished copy, which does not inherit the TTL.
+    /// See [`Lifetime::recipient`].
+    pub(crate) fn recipient(&self) -> Option<&[u8]> {
+        self.lifetime.as_ref()?.recipient.as_deref()
+    }
+
+    /// The lifetime of a replayed or republished copy, which inherits neither TTL nor recipient.
     pub(crate) fn next_lifetime(&self, path: Bytes) -> Box<Lifetime> {
         Box::new(Lifetime { deaths: self.death_count(), path, ..Lifetime::default() })
     }
@@ -68,7 +76,8 @@ impl Record {
         let trace = self.trace_id.map_or(0, |_| 16);
         let producer = self.producer.as_ref().map_or(0, |name| 2 + name.len());
         let lifetime = self.lifetime.as_ref().map_or(0, |lifetime| 8 + 4 + 2 + lifetime.path.len());
-        let optional = trace + producer + lifetime;
+        let recipient = self.recipient().map_or(0, |name| 2 + name.len());
+        let optional = trace + producer + lifetime + recipient;
         4 + 1 + 8 + 16 + 2 + self.transaction_id.len() + optional + self.payload.len()
     }
 }
@@ -104,7 +113,8 @@ impl SegmentWriter {
             | flag(record.producer.is_some(), HAS_PRODUCER)
             | flag(record.encrypted, IS_ENCRYPTED)
             | flag(record.lifetime.is_some(), HAS_LIFETIME)
-            | flag(record.is_overdue(), IS_OVERDUE);
+            | flag(record.is_overdue(), IS_OVERDUE)
+            | flag(record.recipient().is_some(), HAS_RECIPIENT);
         self.bytes.put_u8(flags);
         self.bytes.put_i64_le(record.created_us);
         self.bytes.put_slice(record.message_id.as_bytes());
@@ -119,6 +129,9 @@ impl SegmentWriter {
             self.bytes.put_u64_le(lifetime.ttl_ms.unwrap_or(u64::MAX));
             self.bytes.put_u32_le(lifetime.deaths);
             put_prefixed(&mut self.bytes, &lifetime.path);
+            if let Some(recipient) = &lifetime.recipient {
+                put_prefixed(&mut self.bytes, recipient);
+            }
         }
         self.bytes.put_slice(&record.payload);
         let length = u32::try_from(self.bytes.len() - start - 4).expect("record is under 4 GiB");
@@ -222,6 +235,10 @@ fn decode_record(mut bytes: Bytes) -> Option<Record> {
             is_overdue: flags & IS_OVERDUE != 0,
             deaths: bytes.try_get_u32_le().ok()?,
             path: take_prefixed(&mut bytes)?,
+            recipient: match flags & HAS_RECIPIENT {
+                0 => None,
+                _ => Some(take_prefixed(&mut bytes)?),
+            },
         })),
     };
     Some(Record {
@@ -276,6 +293,16 @@ mod tests {
             let remaining: Vec<_> = records_from(&segment, count).collect();
             assert_eq!(remaining, packed[count.min(30)..], "skipping {count}");
         }
+    }
+
+    #[test]
+    fn recipient_is_stored_before_the_payload() {
+        let lifetime = Lifetime { recipient: Some("billing".into()), ..Lifetime::default() };
+        let reserved = Record { lifetime: Some(Box::new(lifetime)), ..record(1) };
+        let segment = SegmentWriter::pack(std::slice::from_ref(&reserved));
+        assert_eq!(segment[4], 8 | 32);
+        assert!(segment.ends_with(b"\x07\0billing{\"n\":1}"));
+        assert_eq!(records(&segment).collect::<Vec<_>>(), [reserved]);
     }
 
     #[test]

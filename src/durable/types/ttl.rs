@@ -16,6 +16,8 @@ pub struct Lifetime {
     pub(crate) deaths: u32,
     /// Eight-byte hashes of the queues that have republished it, for detecting a cycle.
     pub(crate) path: Bytes,
+    /// The only consumer group that receives this replayed dead letter, in UTF-8.
+    pub(crate) recipient: Option<Bytes>,
 }
 
 impl Lifetime {

@@ -22,6 +22,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/after_queue_delete.sql"),
     include_str!("functions/after_queue_truncate.sql"),
     include_str!("functions/apply_retention.sql"),
+    include_str!("functions/backlog.sql"),
     include_str!("functions/before_change.sql"),
     include_str!("functions/before_queue_row.sql"),
     include_str!("functions/begin_term.sql"),
@@ -44,6 +45,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/retention_age_us.sql"),
     include_str!("functions/rewind_time.sql"),
     include_str!("functions/sampled_queues.sql"),
+    include_str!("functions/skip_reserved.sql"),
     include_str!("functions/sweep_leftovers.sql"),
     include_str!("functions/unix_us.sql"),
 );
@@ -87,6 +89,7 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.7.0", sql: include_str!("migrations/earlier_deliveries.sql") },
     Migration { oldest_release: "0.7.0", sql: include_str!("migrations/absent_groups.sql") },
     Migration { oldest_release: "0.7.0", sql: include_str!("migrations/stored_time.sql") },
+    Migration { oldest_release: "0.8.0", sql: include_str!("migrations/reservations.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

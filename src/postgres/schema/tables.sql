@@ -256,7 +256,7 @@ CREATE TABLE queen.durable_partition (
 COMMENT ON COLUMN queen.durable_partition.expired IS
   'The messages after expired_before that have expired. NULL until the partition uses a TTL.';
 COMMENT ON COLUMN queen.durable_partition.holes IS
-  'The number of those messages after each of positions; see queen.count_live.';
+  'The number of those messages after each of positions, without reserved ones; see queen.count_live.';
 
 COMMENT ON TABLE queen.durable_partition IS
   'Partitions. The tail offset is derived from the last segment, so an append updates no row, '
@@ -311,6 +311,19 @@ COMMENT ON COLUMN queen.durable_segment.payload IS
   'Messages in the segment encoding of the broker.';
 COMMENT ON COLUMN queen.durable_segment.stored_us IS
   'The time of the commit if it replayed a spool, whose messages were accepted earlier. Otherwise NULL.';
+
+-- Each such message names its group too. These rows let readers count and skip them without payloads.
+CREATE TABLE queen.durable_reservation (
+  partition_id bigint NOT NULL,
+  start_offset bigint NOT NULL,
+  end_offset bigint NOT NULL CHECK (end_offset > start_offset),
+  group_name text COLLATE "C" NOT NULL,
+  PRIMARY KEY (partition_id, end_offset)
+);
+
+COMMENT ON TABLE queen.durable_reservation IS
+  'Ranges of replayed dead letters that only one group receives. Deleted with their segments.';
+COMMENT ON COLUMN queen.durable_reservation.end_offset IS 'Exclusive. Ranges do not overlap.';
 
 CREATE TABLE queen.durable_group (
   id bigint PRIMARY KEY,

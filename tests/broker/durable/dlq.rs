@@ -179,7 +179,7 @@ fn truncated_diagnostic_text_is_accepted() {
 }
 
 #[test]
-fn bulk_replay_appends_each_message_once() {
+fn bulk_replay_delivers_each_message_once_to_each_group() {
     let queue = Queue::configured(json!({"dedupWindowSeconds": 0}));
     let groups = ["a", "b", "c"];
     for group in groups {
@@ -191,17 +191,17 @@ fn bulk_replay_appends_each_message_once() {
     let total =
         || queue.get(&format!("dlq?queue={}", encode(&queue.name))).expect(200)["total"].take();
     eventually_within(WAIT_TIMEOUT, "all messages expire", || total() == 1_020);
-    for (moved, more) in [(334, true), (6, false)] {
+    for (moved, more) in [(1_000, true), (20, false)] {
         let response = queue.post("dlq/replay", &json!({"queue": queue.name})).expect(200);
         let expected = json!({
-            "success": true, "replayed": 3 * moved, "moved": moved, "duplicates": 2 * moved,
+            "success": true, "replayed": moved, "moved": moved, "duplicates": 0,
             "unreadable": 0, "more": more,
         });
         assert_eq!(response, expected);
     }
     assert_eq!(total(), 0);
     for group in groups {
-        let messages = queue.pop(group, "batch=2000");
+        let messages = [(); 3].map(|()| queue.pop(group, "batch=2000&autoAck=true")).concat();
         let numbers = Vec::from_iter(messages.iter().map(|message| message["data"].clone()));
         assert_eq!(numbers, Vec::from_iter(0..340));
     }

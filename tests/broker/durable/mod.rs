@@ -26,6 +26,7 @@ mod purge;
 mod python_sdk;
 mod reads;
 mod replication;
+mod reserved;
 mod restarts;
 mod retention;
 mod spool_faults;

@@ -9,6 +9,7 @@ mod expiry;
 mod failures;
 mod leases;
 mod outage;
+mod reserved;
 mod simulation;
 mod spool;
 mod state;

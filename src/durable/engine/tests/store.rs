@@ -35,6 +35,7 @@ pub(super) struct MemoryStore {
     pub(super) timers: BTreeMap<StateKey, Timer>,
     pub(super) usage: BTreeMap<TenantId, TenantUsage>,
     expired: BTreeMap<i64, ExpiredOffsets>,
+    reservations: BTreeMap<i64, Reservations>,
     pub(super) checks: std::collections::BTreeSet<ExpiryCheck>,
     pub(super) next_id: Option<i64>,
     pub(super) reads: usize,
@@ -61,6 +62,10 @@ impl MemoryStore {
         for row in &writes.segments {
             assert_eq!(self.partition(row.partition_id).unwrap().next_offset, row.base_offset);
             self.segments.insert((row.partition_id, row.base_offset), row.clone());
+        }
+        for (&id, added) in &writes.reservations {
+            let stored = self.reservations.entry(id).or_default();
+            added.within(0..i64::MAX).for_each(|(range, group)| stored.push(range, group));
         }
         self.cursors.extend(
             writes.cursors.iter().map(|(&(group, partition), state)| ((partition, group), *state)),
@@ -124,6 +129,7 @@ impl MemoryStore {
             id,
             queue_id: self.partitions.get(&id)?.queue_id,
             expired: self.expired.get(&id).cloned().map(Box::new),
+            reservations: self.reservations.get(&id).cloned().unwrap_or_default(),
             name: self.partitions.get(&id)?.name.clone(),
             first_offset: segments().next().map_or(0, |row| row.base_offset),
             next_offset: segments().next_back().map_or(0, end_of),
@@ -371,8 +377,15 @@ impl Store for MemoryStore {
             .partitions_after(queue_id, "")
             .map(|row| {
                 let expired = row.expired.unwrap_or_default();
-                let start = expired.skip(slowest(row.id).max(row.first_offset));
-                row.next_offset - start - expired.holes_from(start)
+                let start = slowest(row.id).max(row.first_offset).max(expired.before);
+                let is_pending =
+                    |offset: i64| match row.reservations.within(offset..offset + 1).next() {
+                        None => !expired.contains(offset),
+                        Some((_, name)) => self.groups_of(&queue).any(|group| {
+                            *group.name == *name && self.committed(row.id, group.id) <= offset
+                        }),
+                    };
+                (start..row.next_offset).filter(|&offset| is_pending(offset)).count() as i64
             })
             .sum())
     }
@@ -430,7 +443,7 @@ impl Store for MemoryStore {
             offset: row.offset,
             group: row.group.clone(),
             record: row.record.clone(),
-            duplicate_ids: Vec::new(),
+            has_group: row.offset >= 0,
         });
         Ok(DeadLetterPage { rows: rows.collect(), more: false })
     }

@@ -2,14 +2,13 @@
 -- which the group has no cursor yields one row with a NULL partition.
 --
 -- A segment is a row of consecutive messages; a partition's oldest and newest segments give its
--- offset range. `pending_from` is the first offset that the group has yet to consume, and
--- `count_live` counts the unexpired messages from there.
+-- offset range. queen.backlog gives the part of it that the group has yet to consume.
 --
 -- If a group `has_many` cursors, the partitions are read in name order until the page is full, instead
 -- of sorting all cursors.
 -- $1 tenant, $2 group, $3 limit, $4 offset, $5 permitted queues (NULL: all)
 SELECT page.queue, page.conflation, page.partition, page.lease_id, page.settled_us, page.settled_count,
-       queen.count_live(page.positions, page.holes, backlog.pending_from, newest.next_offset) AS lag,
+       backlog.pending AS lag,
        greatest(page.now_us - first_pending.created_us, 0) AS lag_us
 FROM (
   SELECT grp.queue, grp.conflation, part.name AS partition, part.id, cursor.committed, cursor.settled_us,
@@ -60,8 +59,9 @@ LEFT JOIN LATERAL (
   SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment AS segment
   WHERE segment.partition_id = page.id ORDER BY segment.base_offset LIMIT 1
 ) AS oldest ON true
-CROSS JOIN LATERAL (
-  SELECT queen.pending_from(page.committed, oldest.first_offset, page.expired_before, newest.next_offset) AS pending_from
+CROSS JOIN LATERAL queen.backlog(
+  page.id, $2::text, queen.pending_from(page.committed, oldest.first_offset, page.expired_before, newest.next_offset),
+  newest.next_offset, page.positions, page.holes
 ) AS backlog
 LEFT JOIN LATERAL (
   SELECT segment.created_us FROM queen.durable_segment AS segment

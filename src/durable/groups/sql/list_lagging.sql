@@ -1,9 +1,8 @@
 -- Lists the (group, partition) pairs that lag, oldest pending message first.
 --
 -- A segment is a row of consecutive messages; a partition's oldest and newest segments give its
--- offset range (`extents`). `pending_from` is the first offset that the group has yet to consume,
--- and `count_live` counts the unexpired messages from there. See stats/sql/queue_stats.sql for the
--- access pattern.
+-- offset range (`extents`). queen.backlog gives the part of it that the group has yet to consume. See
+-- stats/sql/queue_stats.sql for the access pattern.
 -- $1 tenant, $2 minimum lag (us), $3 limit, $4 offset, $5 permitted queues (NULL: all), $6 the partitions
 -- to examine in large queues, as in stats/sql/top_partitions.sql
 WITH clock AS MATERIALIZED (
@@ -58,12 +57,15 @@ WITH clock AS MATERIALIZED (
     ) AS stored OFFSET 0
   ) AS cur
 ), positions AS (
-  SELECT grp.name AS group_name, extents.*, cursors.lease_id, cursors.settled_us,
-         queen.pending_from(cursors.committed, extents.first_offset, extents.expired_before, extents.next_offset) AS pending_from
+  SELECT grp.name AS group_name, extents.*, cursors.lease_id, cursors.settled_us, backlog.*
   FROM extents
   JOIN grp ON grp.queue = extents.queue
   LEFT JOIN cursors ON cursors.group_id = grp.id AND cursors.partition_id = extents.id
-  WHERE greatest(cursors.committed, extents.expired_before, 0) < extents.next_offset
+  CROSS JOIN LATERAL queen.backlog(
+    extents.id, grp.name, queen.pending_from(cursors.committed, extents.first_offset, extents.expired_before, extents.next_offset),
+    extents.next_offset, extents.positions, extents.holes
+  ) AS backlog
+  WHERE backlog.unconsumed > 0
 ), ages AS (
   SELECT positions.*, coalesce(first_pending.created_us, positions.newest_us) AS oldest_us, clock.now_us
   FROM positions CROSS JOIN clock
@@ -75,7 +77,7 @@ WITH clock AS MATERIALIZED (
   ) AS first_pending ON true
 )
 SELECT ages.group_name, ages.queue, ages.name AS partition, ages.id AS partition_id, ages.lease_id,
-       queen.count_live(ages.positions, ages.holes, ages.pending_from, ages.next_offset) AS lag,
+       ages.pending AS lag,
        ages.now_us - ages.oldest_us AS lag_us, ages.oldest_us,
        ages.settled_us
 FROM ages

@@ -17,7 +17,7 @@ use crate::messages::store::{LocatedMessage, Segment, SegmentKey, find_message, 
 use crate::query::api::{AsString, ID_DENIED, NameFilter, Param, RawJson, error_response};
 use crate::query::{self, Query, QueryContext, QueryError, QueryResult, queue_options};
 use crate::queue::api::OptionsView;
-use crate::storage::{ExpiredOffsets, hash_of};
+use crate::storage::{ExpiredOffsets, Params as SqlParams, Reservations, hash_of};
 use crate::types::{PayloadError, QUEUE_MODE_GROUP, QueueOptions};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
@@ -77,7 +77,8 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         let ids: BTreeSet<i64> =
             scanned.iter().map(|message| message.segment.partition_id).collect();
         let ids = Vec::from_iter(ids);
-        let partitions = load_partitions(context, &ids)?;
+        let mut partitions = load_partitions(context, &ids)?;
+        let dead_letters = load_offsets(context, &scanned, &mut partitions)?;
 
         let partition_of = |message: &Position| partitions.get(&message.segment.partition_id);
         let groups = scanned.iter().filter_map(partition_of).map(|found| found.cursors.len());
@@ -85,7 +86,6 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             return Err(QueryError::TooLarge);
         }
 
-        let dead_letters = load_dead_letter_offsets(context, &scanned)?;
         let is_dead_letter =
             |segment: SegmentKey, offset| dead_letters.contains(&(segment.partition_id, offset));
         let has_status = |position: &&Position| {
@@ -122,10 +122,12 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     }))
 }
 
-/// Returns the partition id and offset of each scanned message that has a dead letter.
-fn load_dead_letter_offsets(
+/// Returns the partition id and offset of each scanned message that has a dead letter, and adds those
+/// that are reserved to `partitions`.
+fn load_offsets(
     context: &mut QueryContext<'_>,
     scanned: &[Position],
+    partitions: &mut BTreeMap<i64, PartitionInfo>,
 ) -> QueryResult<BTreeSet<(i64, i64)>> {
     let mut ranges = BTreeMap::new();
     for &Position { segment, offset, .. } in scanned {
@@ -135,9 +137,16 @@ fn load_dead_letter_offsets(
     }
     let ids: Vec<i64> = ranges.keys().copied().collect();
     let (first_offsets, last_offsets): (Vec<i64>, Vec<i64>) = ranges.into_values().unzip();
+    let params: SqlParams<'_> = &[&ids, &first_offsets, &last_offsets];
+    for row in context.query(include_str!("../sql/reservations.sql"), params)? {
+        if let Some(partition) = partitions.get_mut(&row.try_get("partition_id")?) {
+            let range = row.try_get("start_offset")?..row.try_get("end_offset")?;
+            partition.reservations.push(range, row.try_get("group_name")?);
+        }
+    }
     let sql = include_str!("../sql/dead_letter_offsets.sql");
     let mut offsets = BTreeSet::new();
-    for row in context.query(sql, &[&ids, &first_offsets, &last_offsets])? {
+    for row in context.query(sql, params)? {
         offsets.insert((row.try_get("partition_id")?, row.try_get("message_offset")?));
     }
     Ok(offsets)
@@ -311,7 +320,8 @@ fn load_detail(
         return not_found();
     };
     // This is also the tenant check for the statements below.
-    let Some(partition) = load_partitions(context, &[partition_id])?.remove(&partition_id) else {
+    let Some(mut partition) = load_partitions(context, &[partition_id])?.remove(&partition_id)
+    else {
         return not_found();
     };
     if !readable.allows(&partition.queue) {
@@ -323,6 +333,9 @@ fn load_detail(
         return not_found();
     };
     let offset = message.offset;
+    if let Some(recipient) = message.record.recipient() {
+        partition.reservations.push(offset..offset + 1, &String::from_utf8_lossy(recipient));
+    }
     let is_encrypted = message.record.encrypted;
     // The dead letter may belong to an earlier message with the same transaction id.
     let dead_letter = dead_letter.as_ref().filter(|dead| dead.segment.key.base_offset == offset);
@@ -386,11 +399,16 @@ struct PartitionInfo {
     now_us: i64,
     cursors: Vec<GroupCursor>,
     expired: Box<ExpiredOffsets>,
+    /// Only for the messages of the request.
+    reservations: Reservations,
 }
 
 impl PartitionInfo {
+    /// Has an entry for each group that receives the message.
     fn progress(&self, offset: i64) -> Vec<GroupProgress<'_>> {
-        let cursors = self.cursors.iter();
+        let recipient = self.reservations.within(offset..offset + 1).next().map(|(_, name)| name);
+        let cursors =
+            self.cursors.iter().filter(|it| recipient.is_none_or(|name| name == it.group));
         cursors.map(|cursor| cursor.progress(offset, &self.expired, self.now_us)).collect()
     }
 
@@ -451,6 +469,7 @@ fn load_partitions(
                 now_us: row.try_get("now_us")?,
                 cursors: Vec::new(),
                 expired: ExpiredOffsets::from_row(&row)?.unwrap_or_default(),
+                reservations: Reservations::default(),
             }),
         };
         if let Some(group) = row.try_get("group_name")? {
@@ -694,6 +713,7 @@ mod tests {
             now_us: NOW_US,
             cursors: cursors.iter().copied().cloned().collect(),
             expired: Box::default(),
+            reservations: Reservations::default(),
         }
     }
 

@@ -6,19 +6,23 @@ WITH owner AS (
 ), groups AS MATERIALIZED (
   SELECT id FROM queen.queue_groups($1, $2)
 ), target AS MATERIALIZED (
-  SELECT part.id, newest.next_offset, queen.count_live(part.positions, part.holes, greatest(part.expired_before, (
-    SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment
-    WHERE partition_id = part.id ORDER BY base_offset LIMIT 1
-  ), (
-    SELECT min(coalesce((
-      SELECT committed FROM queen.durable_cursor WHERE group_id = groups.id AND partition_id = part.id
-    ), 0)) FROM groups
-  )), newest.next_offset) AS backlog
+  SELECT part.id, newest.next_offset, backlog.pending AS backlog
   FROM queen.durable_partition AS part
   CROSS JOIN LATERAL (
     SELECT base_offset + count AS next_offset FROM queen.durable_segment
     WHERE partition_id = part.id AND created_us <= $3 ORDER BY base_offset DESC LIMIT 1
   ) AS newest
+  CROSS JOIN LATERAL (
+    SELECT queen.pending_from((
+      SELECT min(coalesce((
+        SELECT committed FROM queen.durable_cursor WHERE group_id = groups.id AND partition_id = part.id
+      ), 0)) FROM groups
+    ), (
+      SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment
+      WHERE partition_id = part.id ORDER BY base_offset LIMIT 1
+    ), part.expired_before, newest.next_offset) AS start OFFSET 0
+  ) AS slowest
+  CROSS JOIN LATERAL queen.backlog(part.id, NULL, slowest.start, newest.next_offset, part.positions, part.holes) AS backlog
   WHERE part.queue_id = (TABLE owner)
 ), marked AS (
   -- An empty `expired` decodes as ExpiredOffsets without holes or deferred messages.

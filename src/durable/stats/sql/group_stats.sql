@@ -2,9 +2,8 @@
 -- includes queen.absent_groups, with the id 0.
 --
 -- A segment is a row of consecutive messages; a partition's oldest and newest segments give its
--- offset range (`extents`), which is read once for all groups. `pending_from` is the first offset
--- that the group has yet to consume, and `count_live` counts the unexpired messages from there. See
--- queue_stats.sql for the access pattern.
+-- offset range (`extents`), which is read once for all groups. queen.backlog gives the part of it
+-- that the group has yet to consume. See queue_stats.sql for the access pattern.
 --
 -- A cursor `is_running` while it has a first delivery, and the lease that the pop asked for has not
 -- passed since that delivery or the last ack. Extensions do not count, because they can go on forever.
@@ -89,18 +88,22 @@ WITH clock AS MATERIALIZED (
          cursors.partition_id IS NOT NULL AS is_stored, coalesce(cursors.is_leased, false) AS is_leased,
          cursors.is_leased AND cursors.attempts <= 1
            AND greatest(cursors.delivered_us, cursors.acked_us) + cursors.lease_s * 1000000::bigint > clock.now_us AS is_running,
-         queen.pending_from(cursors.committed, extents.first_offset, extents.expired_before, extents.next_offset) AS pending_from
+         backlog.*
   FROM extents CROSS JOIN clock
   JOIN page ON page.queue = extents.queue
   LEFT JOIN cursors ON cursors.group_id = page.id AND cursors.partition_id = extents.id
+  CROSS JOIN LATERAL queen.backlog(
+    extents.id, page.name, queen.pending_from(cursors.committed, extents.first_offset, extents.expired_before, extents.next_offset),
+    extents.next_offset, extents.positions, extents.holes
+  ) AS backlog
 ), totals AS MATERIALIZED (
   SELECT positions.group_id, count(*) FILTER (WHERE positions.is_leased) AS members,
          count(*) FILTER (WHERE positions.is_stored) AS cursors,
          count(*) FILTER (WHERE positions.next_offset > positions.pending_from) AS lagging_partitions,
          count(*) FILTER (WHERE positions.next_offset > positions.pending_from AND NOT positions.is_leased) AS ready_partitions,
-         coalesce(sum(least(positions.batch_end - positions.committed, positions.next_offset - positions.pending_from))
+         coalesce(sum(least(positions.batch_end - positions.committed, positions.unconsumed))
                   FILTER (WHERE positions.is_leased), 0)::bigint AS processing,
-         coalesce(sum(queen.count_live(positions.positions, positions.holes, positions.pending_from, positions.next_offset)), 0)::bigint AS lag,
+         coalesce(sum(positions.pending), 0)::bigint AS lag,
          coalesce(max(clock.now_us - coalesce(first_pending.created_us, positions.newest_us))
                   FILTER (WHERE positions.next_offset > positions.pending_from), 0)::bigint AS lag_us,
          max(positions.delivered_us) AS delivered_us, max(positions.acked_us) AS acked_us,

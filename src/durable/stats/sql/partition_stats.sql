@@ -4,8 +4,8 @@
 -- $7 offset
 SELECT page.id, page.name, page.created_us,
        coalesce(newest.next_offset - oldest.first_offset, 0) AS stored,
-       queen.count_live(page.positions, page.holes, backlog.pending_from, newest.next_offset) AS pending,
-       coalesce(least(progress.processing, newest.next_offset - backlog.pending_from), 0) AS processing,
+       backlog.pending,
+       coalesce(least(progress.processing, backlog.unconsumed), 0) AS processing,
        progress.failed, oldest.oldest_us_le, newest.created_us AS newest_us,
        (SELECT count(*) FROM queen.dead_letter AS dead WHERE dead.partition_id = page.id) AS dead_letters
 FROM (
@@ -40,7 +40,8 @@ CROSS JOIN LATERAL (
     WHERE cur.group_id = grp.id AND cur.partition_id = page.id OFFSET 0
   ) AS cursor ON true
 ) AS progress
-CROSS JOIN LATERAL (
-  SELECT queen.pending_from(progress.committed, oldest.first_offset, page.expired_before, newest.next_offset) AS pending_from
+CROSS JOIN LATERAL queen.backlog(
+  page.id, $3::text, queen.pending_from(progress.committed, oldest.first_offset, page.expired_before, newest.next_offset),
+  newest.next_offset, page.positions, page.holes
 ) AS backlog
 ORDER BY page.name

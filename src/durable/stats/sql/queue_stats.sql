@@ -92,40 +92,45 @@ WITH clock AS MATERIALIZED (
   LIMIT $12::bigint + 1
 ), parts AS (
   SELECT extents.*, coalesce(positions.processing, 0) AS processing, coalesce(positions.leases, 0) AS leases,
-         coalesce(positions.failed, 0) AS failed,
-         -- A group without a cursor starts at the oldest message.
-         queen.pending_from(CASE WHEN positions.groups = group_counts.groups THEN positions.committed END,
-                            extents.first_offset, extents.expired_before, extents.next_offset) AS pending_from
+         coalesce(positions.failed, 0) AS failed, backlog.*
   FROM extents
   LEFT JOIN group_counts ON group_counts.queue_id = extents.queue_id
   LEFT JOIN positions ON positions.partition_id = extents.id
+  CROSS JOIN LATERAL queen.backlog(extents.id, $5::text, queen.pending_from(
+    -- A group without a cursor starts at the oldest message.
+    CASE WHEN positions.groups = group_counts.groups THEN positions.committed END,
+    extents.first_offset, extents.expired_before, extents.next_offset
+  ), extents.next_offset, extents.positions, extents.holes) AS backlog
 ), totals AS MATERIALIZED (
   SELECT parts.queue_id, count(*) AS partitions,
          coalesce(sum(parts.next_offset - parts.first_offset), 0)::bigint AS stored,
-         coalesce(sum(queen.count_live(parts.positions, parts.holes, parts.pending_from, parts.next_offset)), 0)::bigint AS pending,
-         coalesce(sum(least(parts.processing, parts.next_offset - parts.pending_from)), 0)::bigint AS processing,
+         coalesce(sum(parts.pending), 0)::bigint AS pending,
+         coalesce(sum(least(parts.processing, parts.unconsumed)), 0)::bigint AS processing,
          sum(parts.failed)::bigint AS failed, sum(parts.leases)::bigint AS leases,
          coalesce(sum((parts.next_offset - parts.first_offset + parts.newest_count - 1)
                       / parts.newest_count), 0)::bigint AS segments,
          coalesce(sum((parts.next_offset - parts.first_offset) * parts.newest_bytes
                       / parts.newest_count), 0)::bigint AS bytes,
-         count(*) FILTER (WHERE parts.next_offset > parts.pending_from) AS partitions_pending,
-         count(*) FILTER (WHERE parts.next_offset > parts.pending_from AND parts.processing = 0) AS partitions_ready,
-         coalesce(min(parts.next_offset - parts.pending_from) FILTER (WHERE parts.next_offset > parts.pending_from),
-                  0)::bigint AS pending_min,
-         coalesce(max(parts.next_offset - parts.pending_from), 0)::bigint AS pending_max,
+         count(*) FILTER (WHERE parts.unconsumed > 0) AS partitions_pending,
+         count(*) FILTER (WHERE parts.unconsumed > 0 AND parts.processing = 0) AS partitions_ready,
+         coalesce(min(parts.unconsumed) FILTER (WHERE parts.unconsumed > 0), 0)::bigint AS pending_min,
+         coalesce(max(parts.unconsumed), 0)::bigint AS pending_max,
          coalesce(sum(age.us), 0)::bigint AS lag_sum_us,
          coalesce(min(age.us), 0)::bigint AS lag_min_us,
          coalesce(max(age.us), 0)::bigint AS lag_max_us,
-         -- The backlog of a group without cursors.
-         coalesce(sum(queen.count_live(parts.positions, parts.holes, greatest(parts.first_offset, parts.expired_before),
-                                       parts.next_offset)), 0)::bigint AS live,
-         count(*) FILTER (WHERE parts.next_offset > greatest(parts.first_offset, parts.expired_before)) AS partitions_live,
+         coalesce(sum(new_group.pending), 0)::bigint AS live,
+         count(*) FILTER (WHERE new_group.unconsumed > 0) AS partitions_live,
          array_agg(parts.id) FILTER (WHERE $14::bigint[] IS NOT NULL) AS each_id,
-         array_agg(queen.count_live(parts.positions, parts.holes, parts.pending_from, parts.next_offset))
-           FILTER (WHERE $14::bigint[] IS NOT NULL) AS each_pending,
+         array_agg(parts.pending) FILTER (WHERE $14::bigint[] IS NOT NULL) AS each_pending,
          array_agg(clock.now_us - age.us) FILTER (WHERE $14::bigint[] IS NOT NULL) AS each_oldest_us
   FROM parts CROSS JOIN clock
+  -- The backlog of a group that does not exist yet. Only a sample needs it.
+  LEFT JOIN LATERAL (
+    SELECT * FROM queen.backlog(
+      parts.id, '', queen.pending_from(NULL, parts.first_offset, parts.expired_before, parts.next_offset),
+      parts.next_offset, parts.positions, parts.holes
+    ) WHERE $14::bigint[] IS NOT NULL OFFSET 0
+  ) AS new_group ON true
   LEFT JOIN LATERAL (
     SELECT segment.created_us FROM queen.durable_segment AS segment
     WHERE $9::boolean AND parts.pending_from < parts.newest_base

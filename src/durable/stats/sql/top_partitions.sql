@@ -57,16 +57,18 @@ WITH clock AS MATERIALIZED (
   ) AS oldest ON true
   LIMIT $5::bigint + 1
 ), parts AS (
-  SELECT extents.*, coalesce(positions.processing, 0) AS processing,
-         queen.pending_from(CASE WHEN positions.groups = group_counts.groups THEN positions.committed END,
-                            extents.first_offset, extents.expired_before, extents.next_offset) AS pending_from
+  SELECT extents.*, coalesce(positions.processing, 0) AS processing, backlog.*
   FROM extents
   LEFT JOIN group_counts ON group_counts.queue_id = extents.queue_id
   LEFT JOIN positions ON positions.partition_id = extents.id
+  CROSS JOIN LATERAL queen.backlog(extents.id, NULL, queen.pending_from(
+    -- A group without a cursor starts at the oldest message.
+    CASE WHEN positions.groups = group_counts.groups THEN positions.committed END,
+    extents.first_offset, extents.expired_before, extents.next_offset
+  ), extents.next_offset, extents.positions, extents.holes) AS backlog
 ), ranked AS MATERIALIZED (
-  SELECT parts.queue, parts.id, parts.name, parts.pending_from, 
-         queen.count_live(parts.positions, parts.holes, parts.pending_from, parts.next_offset) AS pending,
-         coalesce(least(parts.processing, parts.next_offset - parts.pending_from), 0) AS processing
+  SELECT parts.queue, parts.id, parts.name, parts.pending_from, parts.pending,
+         coalesce(least(parts.processing, parts.unconsumed), 0) AS processing
   FROM parts ORDER BY pending DESC, parts.queue, parts.id LIMIT $3::bigint
 )
 SELECT ranked.queue, ranked.id, ranked.name, ranked.pending, ranked.processing,

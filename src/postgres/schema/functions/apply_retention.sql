@@ -22,7 +22,9 @@ DECLARE
   queue_row record;
   partition_row record;
   last_base bigint;
+  tail_offset bigint;
   has_absent_group boolean;
+  has_groups boolean;
   consumed bigint;
   next_queue bigint;
   oldest_row record;
@@ -62,7 +64,7 @@ BEGIN
       ORDER BY queue_id, name LIMIT greatest(partitions_max - scanned, 1)
     LOOP
       scanned := scanned + 1;
-      SELECT base_offset INTO last_base FROM queen.durable_segment
+      SELECT base_offset, base_offset + count INTO last_base, tail_offset FROM queen.durable_segment
       WHERE partition_id = partition_row.id ORDER BY base_offset DESC LIMIT 1;
       -- NULL if the queue has no groups.
       SELECT min(coalesce((
@@ -71,16 +73,22 @@ BEGIN
       ), 0)) INTO consumed
       FROM queen.durable_group AS group_row
       WHERE group_row.tenant = queue_row.tenant AND group_row.queue = queue_row.name;
-      IF consumed IS NULL OR has_absent_group THEN
+      has_groups := consumed IS NOT NULL;
+      IF NOT has_groups OR has_absent_group THEN
         consumed := least(consumed, coalesce(partition_row.expired_before, 0));
       END IF;
       LOOP
         SELECT base_offset, base_offset + count AS next_offset, created_us + queue_row.age_us AS due_us,
-          queen.is_emptied(hashes, payload) AS is_empty
+          queen.is_emptied(hashes, payload) AS is_empty, queen.first_offset(base_offset, count, hashes, payload)
         INTO oldest_row FROM queen.durable_segment
         WHERE partition_id = partition_row.id AND base_offset <= last_base ORDER BY base_offset LIMIT 1;
-        EXIT WHEN NOT FOUND OR oldest_row.next_offset > consumed;
-        EXIT WHEN oldest_row.base_offset = last_base AND oldest_row.is_empty;
+        EXIT WHEN NOT FOUND OR (oldest_row.base_offset = last_base AND oldest_row.is_empty);
+        -- A message that is reserved for one group does not wait for the others.
+        IF has_groups AND oldest_row.next_offset > consumed THEN
+          SELECT pending_from INTO consumed
+          FROM queen.backlog(partition_row.id, NULL, greatest(consumed, oldest_row.first_offset), tail_offset, NULL, NULL);
+        END IF;
+        EXIT WHEN oldest_row.next_offset > consumed;
         IF oldest_row.due_us >= now_us THEN
           IF due_queues[cardinality(due_queues)] IS DISTINCT FROM at_queue THEN
             due_queues := due_queues || at_queue;
@@ -102,6 +110,7 @@ BEGIN
         EXIT WHEN NOT FOUND;
         DELETE FROM queen.durable_segment
         WHERE partition_id = partition_row.id AND base_offset <= least(boundary.base_offset, last_base - 1);
+        DELETE FROM queen.durable_reservation WHERE partition_id = partition_row.id AND end_offset <= boundary.next_offset;
         removed := removed + boundary.total_cost;
         IF boundary.base_offset = last_base THEN
           UPDATE queen.durable_segment SET hashes = '', payload = ''

@@ -39,6 +39,11 @@ BEGIN
       ));
       GET DIAGNOSTICS removed = ROW_COUNT;
       total := total + removed;
+      DELETE FROM queen.durable_reservation WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM queen.durable_reservation WHERE partition_id = leftover.id LIMIT rows_max - total
+      ));
+      GET DIAGNOSTICS removed = ROW_COUNT;
+      total := total + removed;
       SELECT max(chunk.base_offset), total + coalesce(sum(chunk.cost - 1), 0) INTO last_base, total FROM (
         SELECT *, sum(cost) OVER (ORDER BY base_offset) - cost AS earlier_cost FROM (
           SELECT base_offset, queen.deletion_cost(payload) AS cost FROM queen.durable_segment

@@ -198,8 +198,8 @@ fn payloads_are_encrypted_and_readable_on_every_route() {
     assert_eq!(dead_letters["messages"][0]["payloadAvailable"], true);
     let retry = format!("messages/{}/retry", address(message));
     assert_eq!(env.post(&retry, &json!({})).expect(200)["result"], "moved");
-    let replayed = env.pop("early", "batch=9&autoAck=true").expect(200);
-    assert_eq!(replayed["messages"][0]["data"], secret_payload("a"));
+    let replayed = env.pop("g", "batch=9&autoAck=true").expect(200);
+    assert_eq!(replayed["messages"][3]["data"], secret_payload("a"));
     assert!(!env.database_has_plaintext());
 }
 

@@ -265,6 +265,15 @@ fn migration_waits_until_older_brokers_have_stopped() {
     eventually("the migration runs", || upgrade(&database, &[ADD_COLUMN]).is_ok());
 }
 
+/// Its brokers would take the group of a replayed dead letter for a part of the payload.
+#[test]
+fn release_0_7_5_may_not_use_the_schema() {
+    let database = Server::shared().database();
+    drop(database.open());
+    let later = "SELECT count(*) > 0 FROM queen.schema_version WHERE version > 17 AND oldest_release = '0.8.0'";
+    assert_eq!(database.value(&format!("SELECT ({later})::text")), "true");
+}
+
 const ADDITIVE: Migration = Migration { oldest_release: THIS_RELEASE, sql: ADD_COLUMN };
 
 #[test]

@@ -5,7 +5,7 @@ SELECT key.n, p.id, p.queue_id, p.name, p.expired_before, p.expired,
   coalesce(oldest.first_offset, 0) AS first_offset,
   coalesce(newest.base_offset + newest.count, 0) AS next_offset,
   coalesce(newest.created_us, 0) AS written_us,
-  cardinality(groups.ids) > $3 AS omits_cursors, c.*
+  cardinality(groups.ids) > $3 AS omits_cursors, reserved.*, c.*
 FROM unnest($1::bigint[], $2::text[]) WITH ORDINALITY AS key (id, name, n)
 CROSS JOIN LATERAL (
   SELECT * FROM queen.durable_partition WHERE key.name IS NULL AND id = key.id
@@ -21,6 +21,11 @@ LEFT JOIN LATERAL (
   SELECT base_offset, count, created_us FROM queen.durable_segment
   WHERE partition_id = p.id ORDER BY base_offset DESC LIMIT 1
 ) AS newest ON true
+CROSS JOIN LATERAL (
+  SELECT array_agg(start_offset) AS reserved_starts, array_agg(end_offset) AS reserved_ends,
+    array_agg(group_name) AS reserved_groups
+  FROM (SELECT * FROM queen.durable_reservation WHERE partition_id = p.id ORDER BY end_offset) AS sorted
+) AS reserved
 CROSS JOIN LATERAL (
   SELECT ARRAY(
     SELECT g.id

@@ -323,8 +323,7 @@ fn dead_letters_are_found_by_filter() {
         ),
     ] {
         let found = find_all(&mut fixture, &Replay::Matching(filter.clone()));
-        let ids: usize = found.iter().map(|entry| 1 + entry.duplicate_ids.len()).sum();
-        assert_eq!(ids, count, "{filter:?}");
+        assert_eq!(found.len(), count, "{filter:?}");
         assert!(found.is_sorted_by_key(|entry| entry.id));
     }
 }

@@ -2,12 +2,13 @@
 # Runs the checks that only a release needs: the packages, Schemathesis, hostile clients, browsers, load
 # balancers, every workload of bench/compare at a tiny size, network faults, upgrades, and glommio.
 #
-#   bash tests/release.sh [OLD_BROKER OLD_SOURCES]
+#   bash tests/release.sh [OLD_BROKER [OLD_SOURCES]]
 #
-# With the executable and the source tree of the previous release, it also upgrades from that release.
+# With the executable of the previous release, it also opens that release's data. With its source tree,
+# it makes a rolling upgrade, so omit that if the changelog asks for a full stop.
 set -euo pipefail
 old_broker=${1:+$(realpath -e "$1")}
-old_sources=${1:+$(realpath -e "${2:?the source tree of the previous release is required}")}
+old_sources=${2:+$(realpath -e "$2")}
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh
 require_postgresql
@@ -70,6 +71,8 @@ fi
 step "rolling upgrade to a simulated next release" bash tests/soak/next_release.sh
 if [ -n "$old_broker" ]; then
   step "data of the previous release" tests/upgrade.py "$old_broker" "$target_dir/release/queen"
+fi
+if [ -n "$old_sources" ]; then
   step "rolling upgrade from the previous release" bash tests/soak/run.sh --broker "$target_dir/release/queen" \
     --old-broker "$old_broker" --old-sources "$old_sources"
 fi

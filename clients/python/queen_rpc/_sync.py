@@ -469,11 +469,20 @@ class Listener:
     def _start(self, subscription):
         self._subscription = subscription
         # `Thread.start` waits. Under gevent, other greenlets would then run between a fork and its exec.
-        _thread.start_new_thread(self._run, ())
+        _thread.start_new_thread(self._run, (self._client._loop,))
 
-    def _run(self):
+    def _run(self, loop):
+        """Under gevent, a forked process inherits this thread. It must end there, because another replaces it."""
         if not self._subscription:
-            self._resume()
+            self._resume(loop)
+        try:
+            if loop.error is not FORKED:
+                self._deliver()
+        except QueenError:
+            if loop.error is not FORKED:
+                raise
+
+    def _deliver(self):
         for message in self._subscription or ():
             try:
                 self._on_message(message)
@@ -481,8 +490,8 @@ class Listener:
                 log.exception("on_message of %r failed", self._topic)
                 self._report_gap()
 
-    def _resume(self):
-        while self in self._client._listeners and self._client in open_clients:
+    def _resume(self, loop):
+        while self in self._client._listeners and self._client in open_clients and loop.error is not FORKED:
             try:
                 self._subscription = self._subscribe()
             except QueenError as error:

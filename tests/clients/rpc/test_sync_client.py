@@ -439,6 +439,31 @@ while True:
     subprocess.run([sys.executable, "-Wignore", "-c", program, queen_url], check=True, timeout=LONG)
 
 
+@pytest.mark.parametrize("has_started", [False, True])
+def test_listener_that_gevent_carries_into_a_fork_ends_silently(queen_url, has_started):
+    program = f"""
+from gevent import monkey
+monkey.patch_all()
+import os, queen_rpc, queue, sys, time
+from queen_rpc._loop_thread import SIGNAL_CHECK_INTERVAL_S
+
+client, events = queen_rpc.SyncClient(sys.argv[1]), queue.Queue()
+client.listen("news", events.put, on_gap=lambda: events.put("gap"))
+if {has_started}:
+    time.sleep(0.01)
+if os.fork():
+    sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+assert events.get() == "gap"
+time.sleep(2 * SIGNAL_CHECK_INTERVAL_S)
+for number in range(2):
+    client.publish("news", number, timeout=60)
+assert [events.get() for _ in range(2)] == [0, 1]
+"""
+    command = [sys.executable, "-Wignore", "-c", program, queen_url]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=LONG)
+    assert (result.returncode, result.stderr) == (0, "")
+
+
 def test_failure_of_a_listener_counts_as_a_gap(client):
     events = queue.Queue()
     listener = client.listen("news", lambda n: events.put(1 / n), on_gap=lambda: events.put("gap"))

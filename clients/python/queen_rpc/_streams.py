@@ -136,6 +136,8 @@ class PartSender:
         """One thread runs all of it, because it may use a database connection of that thread."""
         with closing(raise_returned_error(generator)) as parts:
             for part in parts:
+                if self.request.cancelled:  # The loop may have closed.
+                    break
                 sent = asyncio.run_coroutine_threadsafe(self.send(self.encode(part)), loop)
                 while not (sent.done() or loop.is_closed()):
                     concurrent.futures.wait([sent], LOOP_CHECK_INTERVAL_S)

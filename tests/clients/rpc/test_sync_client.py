@@ -464,6 +464,27 @@ assert [events.get() for _ in range(2)] == [0, 1]
     assert (result.returncode, result.stderr) == (0, "")
 
 
+def test_blocking_generator_that_outlasts_its_client_ends_silently(queen_url):
+    program = """
+import queen_rpc, sys, threading
+
+def count(_):
+    yield 1
+    closed.wait()
+    yield 2
+
+client, worker, closed = queen_rpc.SyncClient(sys.argv[1]), queen_rpc.SyncClient(sys.argv[1]), threading.Event()
+worker.serve("q", count, concurrency=1)
+parts = client.request_stream("q", None)
+next(parts)
+worker.close(0)
+worker._loop.thread.join()
+closed.set()
+"""
+    result = subprocess.run([sys.executable, "-c", program, queen_url], capture_output=True, text=True, timeout=LONG)
+    assert (result.returncode, "never awaited" in result.stderr) == (0, False), result.stderr
+
+
 def test_failure_of_a_listener_counts_as_a_gap(client):
     events = queue.Queue()
     listener = client.listen("news", lambda n: events.put(1 / n), on_gap=lambda: events.put("gap"))

@@ -20,8 +20,9 @@ class MemberEvent(NamedTuple):
     """A "list" has all `members`. The others have the `member` that has joined or left."""
 
     type: Literal["list", "joined", "left"]
-    member: Member | None = None
-    members: list[Member] | None = None
+    # Type checkers cannot tell from `type` which is None, so `| None` would reject correct programs.
+    member: Member | Any = None
+    members: list[Member] | Any = None
 
 
 def member_of(row):

@@ -38,6 +38,11 @@ def blocking() -> None:
         assert_type(watch.next(1).type == "list", bool)
         for event in watch:
             print(event.memebr)  # type: ignore[attr-defined]
+            if event.type == "list":
+                print([member.id for member in event.members])
+            else:
+                print(event.member.label)
+                print(event.member.lable)  # type: ignore[union-attr]
     client.run(timeout=600)
 
 

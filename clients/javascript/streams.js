@@ -76,7 +76,18 @@ export async function discardStream(parts) {
 }
 
 /** Unlike the iterator of a `ReadableStream`, its reader can cancel it during a read. */
-const readerIterator = (reader) => ({ next: () => reader.read(), return: () => reader.cancel() });
+const readerIterator = (reader) => ({
+  async next() {
+    let result;
+    try {
+      result = await reader.read();
+      return result;
+    } finally {
+      if (!result || result.done) reader.releaseLock();
+    }
+  },
+  return: () => reader.cancel().finally(() => reader.releaseLock()),
+});
 
 /** Returns an iterator of `parts`, which `signal` closes even during a read, because that may never finish. */
 function closeAtAbort(parts, signal) {

@@ -809,6 +809,24 @@ const checks = {
     }
   },
 
+  async readableStreamIsUnlockedHoweverItsCallEnds(client, queue) {
+    let stream;
+    const endings = { close: (source) => source.close(), error: (source) => source.error(new Error("x")), wait() {} };
+    const start = (source) => source.enqueue(1);
+    await client.serve(queue, (kind) => (stream = new ReadableStream({ start, pull: endings[kind] })), {
+      concurrency: 1,
+    });
+    for (const kind in endings) {
+      const parts = client.requestStream(queue, kind, HOUR);
+      if (kind === "wait") await parts.next().then(() => parts.return());
+      else await collect(parts).catch((error) => assert.equal(`${kind} ${error.message}`, "error x"));
+      const used = stream;
+      // This needs the only slot.
+      assert.deepEqual(await collect(client.requestStream(queue, "close", LONG)), [1]);
+      assert.equal(used.locked, false, kind);
+    }
+  },
+
   async labelThatWouldChangeIsRefusedOrHidden(client, queue, errors) {
     await assert.rejects(client.subscribe(queue, { label: { since: new Map() } }), TypeError);
     const socket = new (load("ws"))(`${url.replace("http", "ws")}/api/v1/ephemeral/session`);

@@ -327,7 +327,17 @@ def expiry(old):
     old.check_pop("expiring", ["later"])
 
 
-LASTING = [messages, options, groups, leases, expired_lease, dead_letters, replayed, redelivered, ephemeral_declarations]
+LASTING = [
+    messages,
+    options,
+    groups,
+    leases,
+    expired_lease,
+    dead_letters,
+    replayed,
+    redelivered,
+    ephemeral_declarations,
+]
 LASTING_SINCE_0_1_0 = [conflation, key_values, locks, streams, policies]
 
 

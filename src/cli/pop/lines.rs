@@ -40,13 +40,29 @@ impl Lines {
     /// Returns when all lines have been written and read, or at `deadline`. Fails if the reader
     /// exits first, or a signal has arrived.
     pub(super) fn write_until(&mut self, deadline: Instant, signals: &Signals) -> io::Result<()> {
-        signals.check()?;
+        self.write_while(deadline, || signals.check())
+    }
+
+    /// Like [`Self::write_until`], but only completes a line that has been written in part.
+    pub(super) fn finish_line(&mut self, deadline: Instant) -> io::Result<()> {
+        let mut boundaries = [0].iter().chain(&self.ends);
+        let end = boundaries.find(|&&end| end >= self.written_bytes);
+        self.text.truncate(*end.expect("the text ends with a line"));
+        self.write_while(deadline, || Ok(()))
+    }
+
+    fn write_while(
+        &mut self,
+        deadline: Instant,
+        check: impl Fn() -> io::Result<()>,
+    ) -> io::Result<()> {
+        check()?;
         while self.written_bytes < self.text.len() {
             let timeout = deadline.saturating_duration_since(Instant::now());
             if timeout.is_zero() || !poll_once(io::stdout(), PollFlags::OUT, timeout)? {
                 return Ok(());
             }
-            signals.check()?;
+            check()?;
             match rustix::io::write(io::stdout(), self.next_chunk()) {
                 Ok(count) => self.written_bytes += count,
                 Err(Errno::INTR | Errno::AGAIN) => {}
@@ -64,7 +80,7 @@ impl Lines {
     }
 
     /// Returns when the pipe is empty, or at `deadline`. Fails if the reader exits first.
-    pub(super) fn wait_for_reader(&self, deadline: Instant) -> io::Result<()> {
+    fn wait_for_reader(&self, deadline: Instant) -> io::Result<()> {
         let started = Instant::now();
         while self.unread_bytes()? > 0 && Instant::now() < deadline {
             check_open((started.elapsed() / 8).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX))?;

@@ -66,10 +66,11 @@ fn deliver(
     let started = Instant::now();
     let mut acked = 0;
     loop {
-        let written = lines.write_until(Instant::now() + PROGRESS_INTERVAL, signals);
+        let mut written = lines.write_until(Instant::now() + PROGRESS_INTERVAL, signals);
         if signals.interrupted() {
             // The signal has precedence over an error.
-            let _ = lines.wait_for_reader(Instant::now() + SIGNAL_GRACE);
+            let _ = lines.finish_line(Instant::now() + SIGNAL_GRACE);
+            written = signals.check();
         }
         let read_time = started.elapsed();
         let read = lines.count_read()?.max(acked);

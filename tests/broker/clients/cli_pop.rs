@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::cli::{Shell, on_database, read_line};
 use crate::support::data_dir::signal;
 use crate::support::poll::sleep;
-use crate::support::{Database, eventually};
+use crate::support::{BrokerBuilder, Database, eventually};
 
 /// One queue of each class.
 const QUEUES: [&str; 2] = ["d", "e -e"];
@@ -53,6 +53,21 @@ fn unread_lines_stay_in_the_queue() {
             assert!(rest == lines(read..1_000), "{queue}, {read}: {} left", rest.lines().count());
         }
     }
+}
+
+#[test]
+fn signal_does_not_cut_a_long_line() {
+    let broker = BrokerBuilder::any().start();
+    let shell = Shell::at(&broker);
+    let payload = json!("x".repeat(500_000));
+    let push = json!({"queue": "q", "messages": [{"payload": payload}, {"payload": 1}]});
+    broker.plain_client().post("/api/v1/ephemeral/push", &push).expect(201);
+    let pop = shell.spawn("pop q -e -n 2");
+    wait_for_output(&pop);
+    signal(pop.id(), Signal::TERM);
+    let output = pop.wait_with_output().unwrap().stdout;
+    assert!(output == format!("{payload}\n").as_bytes(), "{} bytes", output.len());
+    assert_eq!(shell.run(&[("pop q -e -n 2", 0, "")]), "1\n");
 }
 
 #[test]

@@ -76,12 +76,13 @@ fn parse(line: &[u8]) -> Result<Option<Json>, String> {
         return Ok(None);
     }
     args::json(line).map(Some).map_err(|problem| {
-        match serde_json::Deserializer::from_str(line).into_iter::<IgnoredAny>().next() {
-            Some(Err(error)) if !error.is_eof() => problem,
-            _ => {
-                "not exactly one JSON value; write one value for each line, as `jq -c` does".into()
-            }
+        let first = serde_json::Deserializer::from_str(line).into_iter::<IgnoredAny>().next();
+        let is_malformed = matches!(first, Some(Err(error)) if !error.is_eof());
+        // Unquoted text can begin with a value, as in `404 Not Found`.
+        if is_malformed || !line.starts_with(['{', '[']) {
+            return problem;
         }
+        "not exactly one JSON value; write one value for each line, as `jq -c` does".to_owned()
     })
 }
 

@@ -70,6 +70,7 @@ fn unusable_input_is_explained_with_its_line() {
         (b"1\n\"caf\xe9\"\n", "line 2 is", "UTF-8"),
         (b"\xff\xfe1\0\r\0\n\0", "line 1 is", "UTF-8"),
         (b"hello", "line 1 is", "quote text"),
+        (b"404 Not Found", "line 1 is", "quote text"),
     ] {
         let mut push = with_open_input(&shell, "push q -e");
         write(&mut push, input);

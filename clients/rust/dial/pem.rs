@@ -1,6 +1,6 @@
 //! Reads certificates and private keys in PEM format.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use queen_wire::text::without_bom;
@@ -36,11 +36,19 @@ pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
 pub fn system_certificates() -> Vec<CertificateDer<'static>> {
     let mut certificates = rustls_native_certs::load_native_certs().certs;
     // That function skips a certificate that follows a byte order mark.
-    let file = env::var_os("SSL_CERT_FILE").and_then(|path| fs::read(path).ok());
-    for certificate in sections(&file.unwrap_or_default()).into_iter().flatten() {
+    let texts = named_files().into_iter().flat_map(fs::read);
+    for certificate in texts.flat_map(|text| sections(&text)).flatten() {
         if !certificates.contains(&certificate) {
             certificates.push(certificate);
         }
     }
     certificates
+}
+
+/// `SSL_CERT_FILE`, and the files in the directories of `SSL_CERT_DIR`.
+fn named_files() -> Vec<PathBuf> {
+    let directories = env::var_os("SSL_CERT_DIR").unwrap_or_default();
+    let entries = env::split_paths(&directories).flat_map(fs::read_dir).flatten().flatten();
+    let files = entries.map(|entry| entry.path()).filter(|path| path.is_file());
+    files.chain(env::var_os("SSL_CERT_FILE").map(PathBuf::from)).collect()
 }

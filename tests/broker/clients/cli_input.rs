@@ -142,8 +142,13 @@ async fn pem_files_may_have_byte_order_marks() {
         .set("QUEEN_TLS_KEY", save("key", &marked(&certificate.files.key)))
         .start();
     let url = format!("https://{}", broker.address());
-    let shell = Shell(vec![("QUEEN_URL", url.clone()), ("SSL_CERT_FILE", save("roots", &bundle))]);
-    shell.run(&[("push q -e 1", 0, "Pushed")]);
+    let roots = save("roots", &bundle);
+    let directories = format!("/missing:{}", directory.root().display());
+    for (file, directories) in [(roots, String::new()), (String::new(), directories)] {
+        let trust = [("SSL_CERT_FILE", file), ("SSL_CERT_DIR", directories)];
+        let shell = Shell([&[("QUEEN_URL", url.clone())], &trust[..]].concat());
+        shell.run(&[("push q -e 1", 0, "Pushed")]);
+    }
     let options = queen_rpc::Options { ca_pem: Some(bundle.into()), ..Default::default() };
     queen_rpc::Client::new(&[url], options).unwrap().members("q").await.unwrap();
 }

@@ -13,6 +13,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use bytes::Buf;
+
 use super::file::{SPOOL_EXTENSION, list};
 use super::format::{HEADER_BYTES, append_entry, body_at, header, parse_header};
 use super::log::DAMAGED_EXTENSION;
@@ -43,7 +45,7 @@ pub(super) fn convert_files(dir: &Path) -> io::Result<()> {
 
 struct Converted {
     bytes: Vec<u8>,
-    /// False if the end of the file was left out.
+    /// False if a damaged entry and the rest of the file were left out.
     is_complete: bool,
 }
 
@@ -67,7 +69,21 @@ fn convert(old: &[u8], first: u64) -> Option<Converted> {
         at += FRAME_BYTES + body.len();
     }
     // Its entries have no numbers, so none can be identified after a damaged one.
-    Some(Converted { bytes, is_complete: at == old.len() })
+    Some(Converted { bytes, is_complete: is_torn(&old[at..]) })
+}
+
+/// Whether the end of a file is at most the beginning of one entry. A crash during a write leaves
+/// that, and its push has not been confirmed.
+fn is_torn(mut tail: &[u8]) -> bool {
+    if tail.len() < FRAME_BYTES {
+        return true;
+    }
+    let length = tail.get_u32_le() as usize;
+    let checksum = tail.get_u32_le();
+    // If the checksum matches or another entry follows, it is the length that is damaged.
+    tail.len() < length
+        && crc32fast::hash(tail) != checksum
+        && !(0..tail.len()).any(|at| body_at(tail, at).and_then(read_entry).is_some())
 }
 
 fn read_entry(body: &[u8]) -> Option<SpoolEntry> {
@@ -135,14 +151,29 @@ mod tests {
     }
 
     #[test]
+    fn torn_entry_is_not_damage() {
+        let file = prototype_file(0..3);
+        for end in prototype_file(0..2).len()..file.len() {
+            let dir = TempDir::new();
+            let mut spool = open_with(&dir, 0, &file[..end]);
+            assert_entries(&mut spool, 0..2);
+            assert_eq!(spool.damage(), None, "{end} bytes");
+        }
+    }
+
+    #[test]
     fn damaged_file_is_kept_and_reported() {
-        let dir = TempDir::new();
-        let mut file = prototype_file(0..4);
-        file[prototype_file(0..3).len() - 1] ^= 1;
-        let mut spool = open_with(&dir, 0, &file);
-        assert_entries(&mut spool, 0..2);
-        assert!(spool.damage().is_some());
-        let kept = list(&dir, DAMAGED_EXTENSION).expect("list files");
-        assert_eq!(fs::read(&kept[0]).expect("read file"), file);
+        let length_at = prototype_file(0..2).len() + 2;
+        let body_at = prototype_file(0..3).len() - 1;
+        for (count, at) in [(4, body_at), (3, body_at), (4, length_at), (3, length_at)] {
+            let dir = TempDir::new();
+            let mut file = prototype_file(0..count);
+            file[at] ^= 1;
+            let mut spool = open_with(&dir, 0, &file);
+            assert_entries(&mut spool, 0..2);
+            assert!(spool.damage().is_some(), "{count} entries, byte {at}");
+            let kept = list(&dir, DAMAGED_EXTENSION).expect("list files");
+            assert_eq!(fs::read(&kept[0]).expect("read file"), file);
+        }
     }
 }

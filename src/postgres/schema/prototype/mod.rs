@@ -1,7 +1,7 @@
 //! Converts the database of the prototype, the build that came before release 0.1.0.
 //!
 //! Its messages, hashes and options have today's encodings, but its tables differ. [`UNLOAD`] moves
-//! the rows to temporary tables, the schema is created as for a new database, and [`LOAD`] fills it.
+//! the rows to scratch tables, the schema is created as for a new database, and [`LOAD`] fills it.
 
 use tokio_postgres::Client;
 

@@ -1,5 +1,6 @@
--- Copies the rows of the prototype to temporary tables, and drops its objects. There is no CASCADE,
+-- Copies the rows of the prototype to tables named old_*, and drops its objects. There is no CASCADE,
 -- so an operator's view on one of them fails the conversion instead of disappearing.
+-- The copies are not TEMPORARY, because that needs a privilege which the broker's role may lack.
 DO $$
 DECLARE
   copied text[] := '{ephemeral_queue, ephemeral_grant, switch, durable_queue, durable_partition, durable_segment,
@@ -16,12 +17,12 @@ BEGIN
   -- A write between the copy and the drop would be lost.
   EXECUTE 'LOCK TABLE ' || all_tables;
   FOREACH table_name IN ARRAY copied LOOP
-    EXECUTE format('CREATE TEMPORARY TABLE %I ON COMMIT DROP AS TABLE queen.%1$I', table_name);
+    EXECUTE format('CREATE UNLOGGED TABLE queen.old_%s AS TABLE queen.%1$s', table_name);
   END LOOP;
 
   -- Queues and groups had separate sequences, but must not share an id. Lease ids contain those of
   -- groups, so it is the queues that move, by queue_shift.
-  CREATE TEMPORARY TABLE id_range ON COMMIT DROP AS
+  CREATE UNLOGGED TABLE queen.old_id_range AS
   SELECT greatest(nextval('queen.durable_id'), nextval(pg_get_serial_sequence('queen.durable_group', 'id'))) AS queue_shift,
          nextval(pg_get_serial_sequence('queen.dead_letter', 'id')) AS next_dead_letter,
          nextval(pg_get_serial_sequence('queen.trace', 'id')) AS next_trace;

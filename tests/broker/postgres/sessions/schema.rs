@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, thread};
 
-use queen_postgres::{DbError, Migration, Schema, Session};
+use queen_postgres::{ConnectSettings, DbError, Migration, Schema, Session};
 
-use super::server::{Database, RULES, Server, connection_error, incompatible_error};
+use super::server::{
+    Database, RULES, Server, connection_error, incompatible_error, patient_options,
+};
 use crate::durable::formats::{database_sql, fixture_names};
 use crate::support::data_dir::installations;
 use crate::support::poll::eventually;
@@ -61,6 +63,21 @@ fn prototype_is_converted_only_after_its_brokers_have_stopped() {
     assert!(connection_error(database.try_open()).contains("stop the older brokers at old:6632"));
     database.run("UPDATE queen.broker SET seen_at = now() - interval '16 s'");
     open_concurrently(&database, 4);
+}
+
+#[test]
+fn owner_of_the_schema_can_convert_the_prototype() {
+    let database = Server::shared().database();
+    let (name, user) = (&database.name, format!("{}_owner", database.name));
+    database.run(&format!(
+        "CREATE ROLE {user} LOGIN; REVOKE TEMPORARY ON DATABASE {name} FROM PUBLIC;
+         GRANT CREATE ON DATABASE {name} TO {user}"
+    ));
+    let tables = database_sql("prototype");
+    database.run(&format!("SET ROLE {user}; {tables}; DELETE FROM queen.broker"));
+    database.run(&format!("REVOKE CREATE ON DATABASE {name} FROM {user}"));
+    let settings = ConnectSettings { user: Some(user), ..database.settings() };
+    Session::open(&patient_options(&settings), &RULES, &mut || true).expect("convert");
 }
 
 #[test]

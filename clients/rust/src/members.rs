@@ -34,9 +34,8 @@ pub struct Member {
 }
 
 fn decode_label<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Value, D::Error> {
-    // The frame is valid JSON, so this fails only for a reserved key, after reading the label.
-    let label = Box::<RawValue>::deserialize(deserializer);
-    Ok(label.ok().and_then(|label| json::decode(label.get()).ok()).unwrap_or_default())
+    let label = Box::<RawValue>::deserialize(deserializer)?;
+    Ok(json::decode(label.get()).unwrap_or_default())
 }
 
 /// The role of a [`Member`].

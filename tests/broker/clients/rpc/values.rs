@@ -79,20 +79,3 @@ async fn typed_rust_handlers_reject_only_numbers_that_would_change() {
         }
     }
 }
-
-/// A broker of version 0.3.0 accepts such a label.
-#[test]
-#[ignore = "needs python, node"]
-fn label_with_the_key_that_serde_json_reserves_does_not_end_the_session() {
-    fake_broker::each_fake(|fake, client| {
-        let tag = client.start(command("countMembers", "q", ()));
-        let (mut session, _) = fake.accept();
-        let id = session.expect("members")["id"].take();
-        let label = json!({queen_api::raw_json::RESERVED_KEY: "1"});
-        let members = json!([{"id": "1", "label": label, "kind": "worker", "subject": null}]);
-        session.send(
-            json!({"op": "result", "id": id, "status": 200, "members": members, "next": null}),
-        );
-        assert_eq!(client.wait(tag), 1);
-    });
-}

@@ -365,16 +365,14 @@ impl CachedPartition {
         assert!(self.has_all_cursors, "validation loaded them");
         let expired = self.expired.as_ref();
         let start = self.slowest(groups.len()).max(expired.map_or(0, |expired| expired.before));
-        let mut reserved = self.reservations.within(start..self.next_offset).peekable();
-        let holes = match reserved.peek() {
-            None => expired.map_or(0, |expired| expired.holes_from(start)),
-            Some(_) => count_from(&self.counted_holes(), start),
+        let holes = match self.reservations.is_empty() {
+            true => expired.map_or(0, |expired| expired.holes_from(start)),
+            false => count_from(&self.counted_holes(), start),
         };
-        let consumed = reserved.map(|(range, group)| {
-            let committed = groups.get(group).map_or(i64::MAX, |&id| self.cursor(id).committed);
-            committed.clamp(range.start, range.end) - range.start
+        let consumed = self.reservations.count_consumed(start, |group| {
+            groups.get(group).map_or(i64::MAX, |&id| self.cursor(id).committed)
         });
-        self.next_offset - start - holes - consumed.sum::<i64>()
+        self.next_offset - start - holes - consumed
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -385,5 +383,30 @@ impl CachedPartition {
         });
         let optional = expired + self.reservations.memory_bytes();
         2 * size_of::<CachedPartition>() + optional + self.name.len() + size_of_val(&*self.cursors)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use super::*;
+
+    /// With `maxSize`, every ack counts the backlog. Visiting each range would take hours here.
+    #[test]
+    fn backlog_is_counted_without_visiting_each_reservation() {
+        const COUNT: i64 = 100_000;
+        let mut row = PartitionRow { next_offset: COUNT, ..PartitionRow::default() };
+        for offset in 0..COUNT {
+            row.reservations.push(offset..offset + 1, ["a", "b"][offset as usize % 2]);
+        }
+        let mut partition = CachedPartition::new(row, true);
+        let groups = HashMap::from([("a".into(), 1), ("b".into(), 2)]);
+        let started = Instant::now();
+        for consumed in 1..=COUNT / 2 {
+            partition.set_cursor(1, CursorState::at(2 * consumed));
+            assert_eq!(partition.backlog(&groups), COUNT - consumed);
+            assert!(started.elapsed() < Duration::from_secs(30), "only {consumed} were counted");
+        }
     }
 }

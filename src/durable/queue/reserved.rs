@@ -53,7 +53,7 @@ impl Planner<'_> {
             return false;
         };
         let unconsumed = self.cache.partition(cursor.partition).unconsumed(cursor.group_id);
-        let start = reservations.narrow(group, unconsumed.clone()).start;
+        let start = reservations.first_for(group, unconsumed.clone());
         if start > unconsumed.start {
             let state = settle::pass_over(&self.cache.cursor(cursor), start);
             self.move_cursor(cursor, state);

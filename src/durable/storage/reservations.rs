@@ -5,11 +5,14 @@
 //! not read the messages. They are the rows of `queen.durable_reservation`, for which
 //! `queen.skip_reserved` has the same rules.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use roaring::RoaringTreemap;
 use tokio_postgres::{Error, Row};
+
+use super::count_from;
 
 /// Consecutive messages with the same recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,9 +21,14 @@ struct Reservation {
     group: Arc<str>,
 }
 
-/// The reserved ranges of one partition, in offset order.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reservations(Vec<Reservation>);
+/// The reserved messages of one partition.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Reservations {
+    /// In offset order.
+    ranges: Vec<Reservation>,
+    /// The same offsets, so that a count takes one step per group, however often the groups alternate.
+    by_group: BTreeMap<Arc<str>, RoaringTreemap>,
+}
 
 impl Reservations {
     /// Reads three arrays, which are NULL if there are no ranges.
@@ -38,26 +46,37 @@ impl Reservations {
 
     /// Adds a range that follows all others.
     pub(crate) fn push(&mut self, range: Range<i64>, group: &str) {
-        match self.0.last_mut() {
-            Some(last) if last.range.end == range.start && *last.group == *group => {
+        let group = self
+            .by_group
+            .get_key_value(group)
+            .map_or_else(|| group.into(), |(name, _)| name.clone());
+        let offsets = self.by_group.entry(Arc::clone(&group)).or_default();
+        offsets.insert_range(range.start as u64..range.end as u64);
+        match self.ranges.last_mut() {
+            Some(last) if last.range.end == range.start && last.group == group => {
                 last.range.end = range.end;
             }
-            _ => self.0.push(Reservation { range, group: group.into() }),
+            _ => self.ranges.push(Reservation { range, group }),
         }
     }
 
     /// Drops the ranges that end at or before `offset`.
     pub(crate) fn trim(&mut self, offset: i64) {
-        self.0.drain(..self.index_of(offset));
+        self.ranges.drain(..self.index_of(offset));
+        let start = self.ranges.first().map_or(u64::MAX, |one| one.range.start as u64);
+        self.by_group.retain(|_, offsets| {
+            offsets.remove_range(..start);
+            !offsets.is_empty()
+        });
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.ranges.is_empty()
     }
 
     /// The index of the range that contains `offset`, or else of the next one.
     fn index_of(&self, offset: i64) -> usize {
-        self.0.partition_point(|one| one.range.end <= offset)
+        self.ranges.partition_point(|one| one.range.end <= offset)
     }
 
     /// The reserved parts of `range`, with their recipients.
@@ -65,7 +84,7 @@ impl Reservations {
         &self,
         Range { start, end }: Range<i64>,
     ) -> impl DoubleEndedIterator<Item = (Range<i64>, &str)> {
-        let rest = &self.0[self.index_of(start)..];
+        let rest = &self.ranges[self.index_of(start)..];
         let count = if start < end { rest.partition_point(|one| one.range.start < end) } else { 0 };
         let overlapping = rest[..count].iter();
         overlapping
@@ -81,19 +100,22 @@ impl Reservations {
         self.within(range).filter(move |(_, recipient)| *recipient != group).map(|(part, _)| part)
     }
 
-    /// Shortens `range` at both ends, to the first and the last message that `group` receives. The
-    /// result is `range.end..range.end` if there is none.
-    pub(crate) fn narrow(
-        &self,
-        group: &str,
-        Range { mut start, mut end }: Range<i64>,
-    ) -> Range<i64> {
+    /// The offset of the first message in `range` that `group` receives, or else `range.end`.
+    pub(crate) fn first_for(&self, group: &str, Range { mut start, end }: Range<i64>) -> i64 {
         for (part, recipient) in self.within(start..end) {
             if part.start != start || recipient == group {
                 break;
             }
             start = part.end;
         }
+        start
+    }
+
+    /// Shortens `range` at both ends, to the first and the last message that `group` receives. The
+    /// result is `range.end..range.end` if there is none.
+    pub(crate) fn narrow(&self, group: &str, range: Range<i64>) -> Range<i64> {
+        let mut end = range.end;
+        let start = self.first_for(group, range);
         for (part, recipient) in self.within(start..end).rev() {
             if part.end != end || recipient == group {
                 break;
@@ -103,19 +125,23 @@ impl Reservations {
         start..end
     }
 
+    /// Counts the messages from `start` on that are before the `position` of their recipient.
+    pub(crate) fn count_consumed(&self, start: i64, position: impl Fn(&str) -> i64) -> i64 {
+        let counts = self.by_group.iter().map(|(group, offsets)| {
+            count_from(offsets, start) - count_from(offsets, position(group).max(start))
+        });
+        counts.sum()
+    }
+
     /// Returns those of `offsets` that are not reserved.
-    pub(crate) fn remove_from(&self, mut offsets: RoaringTreemap) -> RoaringTreemap {
-        let span = offsets.min().zip(offsets.max());
-        let span = span.map_or(0..0, |(first, last)| first as i64..last as i64 + 1);
-        for (part, _) in self.within(span) {
-            offsets.remove_range(part.start as u64..part.end as u64);
-        }
-        offsets
+    pub(crate) fn remove_from(&self, offsets: RoaringTreemap) -> RoaringTreemap {
+        self.by_group.values().fold(offsets, |rest, reserved| rest - reserved)
     }
 
     /// An estimate, which assumes short names.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.0.capacity() * (size_of::<Reservation>() + 64)
+        let groups = self.by_group.values().map(|offsets| 1_024 + offsets.serialized_size());
+        self.ranges.capacity() * size_of::<Reservation>() + groups.sum::<usize>()
     }
 }
 
@@ -145,7 +171,9 @@ mod tests {
         let mut reservations = example();
         assert_eq!(Vec::from_iter(reservations.for_others("c", 0..6)), [2..5, 5..6]);
         assert_eq!(Vec::from_iter(&reservations.remove_from((1..9).collect())), [1, 7]);
+        assert_eq!(reservations.count_consumed(3, |group| if group == "a" { 9 } else { 6 }), 4);
         reservations.trim(6);
+        assert_eq!(reservations.count_consumed(0, |_| i64::MAX), 3);
         assert_eq!(Vec::from_iter(reservations.within(0..9)), [(5..7, "b"), (8..9, "a")]);
     }
 }

@@ -67,6 +67,7 @@ impl Planner<'_> {
             }
             more |= readable.len() < count || full_before > 0;
         }
+        let count = readable.len() as u64;
         Ok(self.move_dead_letters(readable)?.map(|mut moved| match replay {
             Replay::Newest(address) => moved
                 .pop()
@@ -75,10 +76,10 @@ impl Planner<'_> {
                 moved.pop().map_or(ReplayOutcome::IdNotFound(raw_id.clone()), ReplayOutcome::One)
             }
             Replay::Matching(_) => {
-                let duplicates = moved.iter().filter(|one| one.duplicate).count() as u64;
+                let moved = moved.iter().filter(|one| !one.duplicate).count() as u64;
                 ReplayOutcome::Bulk(BulkReplay {
-                    moved: moved.len() as u64 - duplicates,
-                    duplicates,
+                    moved,
+                    duplicates: count - moved,
                     unreadable: errors.len() as u64,
                     more,
                 })
@@ -135,6 +136,7 @@ impl Planner<'_> {
             entry.has_group = self.group(queue, &entry.group)?.is_some();
             Ok(())
         }))?;
+        let covered_ids = remove_covered(&mut entries);
         // A pop ends before a message of another group, so those of one group are put together. Each
         // group still receives its messages in the order of their dead letters.
         for reserved in entries.chunk_by_mut(|(a, _), (b, _)| a.has_group && b.has_group) {
@@ -173,6 +175,7 @@ impl Planner<'_> {
             }
             self.batch.writes.replayed_dead_letters.push(entry.id);
         }
+        self.batch.writes.replayed_dead_letters.extend(covered_ids);
         let results = self.append_all(&pushes, records).into_iter().zip(pushes).zip(entries);
         Ok(Ok(Vec::from_iter(results.map(|((appended, push), (entry, original))| Replayed {
             dead_letter_id: entry.id,
@@ -185,4 +188,17 @@ impl Planner<'_> {
             duplicate: push.duplicate.is_some(),
         }))))
     }
+}
+
+/// If a message is replayed to all groups, removes its other dead letters and returns their ids. Each
+/// would give some group a second copy. Timers and spooled messages have no offset, and only one.
+fn remove_covered(entries: &mut Vec<(StoredDeadLetter, Record)>) -> Vec<i64> {
+    let mut kept_ids = HashMap::new();
+    for (entry, _) in entries.iter().filter(|(entry, _)| !entry.has_group && entry.offset >= 0) {
+        kept_ids.entry((entry.partition_id, entry.offset)).or_insert(entry.id);
+    }
+    let covered = entries.extract_if(.., |(entry, _)| {
+        kept_ids.get(&(entry.partition_id, entry.offset)).is_some_and(|&id| id != entry.id)
+    });
+    covered.map(|(entry, _)| entry.id).collect()
 }

@@ -75,7 +75,8 @@ pub struct Replayed {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BulkReplay {
     pub(crate) moved: u64,
-    /// Removed from the DLQ, but deduplicated in the destination.
+    /// Removed from the DLQ, but deduplicated in the destination, or a further dead letter of a
+    /// message that was replayed to all groups.
     pub(crate) duplicates: u64,
     /// Left in the DLQ because they are corrupt or cannot be decrypted.
     pub(crate) unreadable: u64,

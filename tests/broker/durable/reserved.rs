@@ -243,3 +243,24 @@ fn replay_to_another_queue_is_for_all_of_its_groups() {
     assert!(consume("q", "other").is_empty());
     assert_eq!(consume("q", "failing"), ["b"]);
 }
+
+#[test]
+fn message_that_is_replayed_to_all_groups_is_appended_once() {
+    let tenant = Tenant::new();
+    let groups = ["failing", "deleted", "retired"];
+    send(&tenant, "a");
+    send(&tenant, "b");
+    assert_eq!(drain(&tenant, "other"), ["a", "b"]);
+    for group in groups {
+        ack(&tenant, group, &pop(&tenant, group, ""), "dlq");
+    }
+    for group in &groups[1..] {
+        tenant.delete(&format!("consumer-groups/{group}"));
+    }
+    let response = tenant.post("dlq/replay", json!({"queue": "q"})).expect(200);
+    assert_fields(&response, json!({"replayed": 6, "moved": 2, "duplicates": 4}));
+    assert_eq!(tenant.get("dlq?queue=q")["total"], 0);
+    for group in ["failing", "other"] {
+        assert_eq!(drain(&tenant, group), ["a", "b"]);
+    }
+}

@@ -329,7 +329,8 @@ impl Planner<'_> {
         if let Some(recipient) = record.recipient() {
             let (offset, group) = (appended.offset, String::from_utf8_lossy(recipient));
             self.cache.reserve(partition, offset, &group);
-            let reserved = self.batch.writes.reservations.entry(partition.id).or_default();
+            let ids = (self.cache.queue(partition.queue).id(), partition.id);
+            let reserved = self.batch.writes.reservations.entry(ids).or_default();
             reserved.push(offset..offset + 1, &group);
         }
         self.watch_message(partition, &record);

@@ -227,13 +227,15 @@ impl<'a> Statement<'a> {
             row.reason.expiry().map(|(_, source)| source),
         ]);
         add!(self, "replayed_dead_letters.sql", writes.replayed_dead_letters, |id| [id]);
-        let reserved = Vec::from_iter(writes.reservations.iter().flat_map(|(&id, ranges)| {
-            ranges
-                .within(0..i64::MAX)
-                .map(move |(range, group)| (id, range.start, range.end, group))
+        let reserved = Vec::from_iter(writes.reservations.iter().flat_map(|(&ids, ranges)| {
+            ranges.within(0..i64::MAX).map(move |(range, group)| (ids, range, group))
         }));
-        add!(self, "reservations.sql", reserved, |&(id, start, end, group)| [
-            id, start, end, group
+        add!(self, "reservations.sql", reserved, |&((queue_id, id), ref range, group)| [
+            queue_id,
+            id,
+            range.start,
+            range.end,
+            group
         ]);
     }
 

@@ -39,8 +39,8 @@ pub struct WriteSet {
     /// The first discovery pops of a group or with a scope, and their time.
     pub discoveries: Vec<(Selector, i64)>,
     pub segments: Vec<NewSegment>,
-    /// The reserved messages of `segments`, by partition id.
-    pub reservations: BTreeMap<i64, Reservations>,
+    /// The reserved messages of `segments`, by queue id and partition id.
+    pub reservations: BTreeMap<(i64, i64), Reservations>,
     /// By group id and partition id.
     pub cursors: BTreeMap<(i64, i64), CursorState>,
     /// The errors that consumers reported for unsettled messages of `cursors`.

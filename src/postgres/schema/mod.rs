@@ -33,6 +33,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/durable_offset_at.sql"),
     include_str!("functions/find_idle_partitions.sql"),
     // The next function needs it.
+    include_str!("functions/has_reservations.sql"),
     include_str!("functions/is_emptied.sql"),
     include_str!("functions/first_offset.sql"),
     include_str!("functions/init_log_groups.sql"),

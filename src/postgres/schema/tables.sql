@@ -318,8 +318,11 @@ CREATE TABLE queen.durable_reservation (
   start_offset bigint NOT NULL,
   end_offset bigint NOT NULL CHECK (end_offset > start_offset),
   group_name text COLLATE "C" NOT NULL,
+  queue_id bigint NOT NULL,
   PRIMARY KEY (partition_id, end_offset)
 );
+
+CREATE INDEX durable_reservation_queue ON queen.durable_reservation (queue_id);
 
 COMMENT ON TABLE queen.durable_reservation IS
   'Ranges of replayed dead letters that only one group receives. Deleted with their segments.';

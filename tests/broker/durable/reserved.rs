@@ -264,3 +264,47 @@ fn message_that_is_replayed_to_all_groups_is_appended_once() {
         assert_eq!(drain(&tenant, group), ["a", "b"]);
     }
 }
+
+#[test]
+fn statistics_of_a_queue_without_replays_search_for_reservations_once() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    dead_letter(&tenant, &["a"]);
+    replay(&tenant, 1);
+    let items =
+        numbered(100, |id| json!({"queue": "r", "partition": id.to_string(), "payload": 1}));
+    tenant.post("push", json!({"items": items})).expect(201);
+    tenant.pop("r", "consumerGroup=g&subscriptionMode=all&batch=100&partitions=64");
+
+    let mut client = fixture.database.client();
+    let sql = "SELECT tenant::text, id FROM queen.durable_queue WHERE name = 'r'";
+    let queue = client.query_one(sql, &[]).unwrap();
+    let (owner, id): (&str, i64) = (queue.get(0), queue.get(1));
+    macro_rules! statement {
+        ($path:literal, $params:literal) => {
+            ($path, include_str!(concat!("../../../src/durable/", $path)), format!($params, owner))
+        };
+    }
+    let mut statements = vec![
+        statement!("stats/sql/top_partitions.sql", "'{}', NULL, 9, NULL, 999, 999, NULL"),
+        statement!("stats/sql/group_stats.sql", "'{}', 9, 0, NULL, NULL, NULL, '', '', NULL, NULL"),
+        statement!("groups/sql/list_cursors.sql", "'{}', 'g', 999, 0, NULL"),
+        statement!("groups/sql/list_lagging.sql", "'{}', 0, 9, 0, NULL, NULL"),
+        statement!(
+            "stats/sql/queue_stats.sql",
+            "'{}', NULL, NULL, NULL, NULL, NULL, 9, 0, true, NULL, NULL, 999, 999, NULL, NULL"
+        ),
+    ];
+    let count = include_str!("../../../src/durable/storage/sql/load/backlog_count.sql");
+    statements.push(("backlog_count.sql", count, id.to_string()));
+    let searches = "SELECT seq_scan + idx_scan FROM pg_stat_xact_user_tables \
+                    WHERE relname = 'durable_reservation'";
+    client.batch_execute("BEGIN").unwrap();
+    for (path, sql, params) in statements {
+        let before: i64 = client.query_one(searches, &[]).unwrap().get(0);
+        let run = format!("PREPARE one AS {sql}; EXECUTE one({params}); DEALLOCATE one");
+        client.batch_execute(&run).unwrap();
+        let after: i64 = client.query_one(searches, &[]).unwrap().get(0);
+        assert!(after - before < 20, "{path} searched {} times", after - before);
+    }
+}

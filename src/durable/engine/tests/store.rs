@@ -63,7 +63,7 @@ impl MemoryStore {
             assert_eq!(self.partition(row.partition_id).unwrap().next_offset, row.base_offset);
             self.segments.insert((row.partition_id, row.base_offset), row.clone());
         }
-        for (&id, added) in &writes.reservations {
+        for (&(_, id), added) in &writes.reservations {
             let stored = self.reservations.entry(id).or_default();
             added.within(0..i64::MAX).for_each(|(range, group)| stored.push(range, group));
         }

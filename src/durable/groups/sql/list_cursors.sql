@@ -12,19 +12,21 @@ SELECT page.queue, page.conflation, page.partition, page.lease_id, page.settled_
        greatest(page.now_us - first_pending.created_us, 0) AS lag_us
 FROM (
   SELECT grp.queue, grp.conflation, part.name AS partition, part.id, cursor.committed, cursor.settled_us,
-         part.expired_before, part.positions, part.holes, cursor.settled_count, clock.now_us,
+         part.expired_before, part.positions, part.holes, cursor.settled_count, clock.now_us, grp.has_reservations,
          CASE WHEN cursor.lease_until_us > clock.now_us THEN cursor.lease_id END AS lease_id
   FROM (
     SELECT queen.now_us() AS now_us
   ) AS clock
   CROSS JOIN (
     SELECT stored.id, stored.queue, stored.conflation,
-           EXISTS (SELECT FROM queen.durable_cursor WHERE group_id = stored.id OFFSET 20000) AS has_many
+           EXISTS (SELECT FROM queen.durable_cursor WHERE group_id = stored.id OFFSET 20000) AS has_many,
+           (SELECT queen.has_reservations(id) FROM queen.durable_queue
+            WHERE tenant = $1::uuid AND name = stored.queue) AS has_reservations
     FROM queen.durable_group AS stored
     WHERE stored.tenant = $1::uuid AND stored.name = $2::text
       AND ($5::text[] IS NULL OR stored.queue LIKE ANY ($5::text[]))
     UNION ALL
-    SELECT 0, queue.name, false, false
+    SELECT 0, queue.name, false, false, false
     FROM queen.durable_queue AS queue CROSS JOIN LATERAL queen.absent_groups($1::uuid, queue.name) AS absent
     WHERE EXISTS (SELECT FROM queen.durable_discovery WHERE tenant = $1::uuid AND group_name = $2::text)
       AND queue.tenant = $1::uuid AND ($5::text[] IS NULL OR queue.name LIKE ANY ($5::text[])) AND absent.name = $2::text
@@ -61,7 +63,7 @@ LEFT JOIN LATERAL (
 ) AS oldest ON true
 CROSS JOIN LATERAL queen.backlog(
   page.id, $2::text, queen.pending_from(page.committed, oldest.first_offset, page.expired_before, newest.next_offset),
-  newest.next_offset, page.positions, page.holes
+  newest.next_offset, page.positions, page.holes, page.has_reservations
 ) AS backlog
 LEFT JOIN LATERAL (
   SELECT segment.created_us FROM queen.durable_segment AS segment

@@ -16,7 +16,8 @@ WITH clock AS MATERIALIZED (
   WHERE EXISTS (SELECT FROM queen.durable_discovery WHERE tenant = $1::uuid)
     AND queue.tenant = $1::uuid AND ($5::text[] IS NULL OR queue.name LIKE ANY ($5::text[]))
 ), queues AS MATERIALIZED (
-  SELECT queue.id, names.queue AS name, translate($6::text::jsonb ->> queue.id::text, '[]', '{}')::bigint[] AS only_ids
+  SELECT queue.id, names.queue AS name, translate($6::text::jsonb ->> queue.id::text, '[]', '{}')::bigint[] AS only_ids,
+         queen.has_reservations(queue.id)
   FROM (SELECT DISTINCT grp.queue FROM grp) AS names
   CROSS JOIN LATERAL (
     SELECT stored.id FROM queen.durable_queue AS stored
@@ -24,7 +25,8 @@ WITH clock AS MATERIALIZED (
   ) AS queue
 ), extents AS MATERIALIZED (
   SELECT queues.name AS queue, part.id, part.name, newest.next_offset, newest.base_offset AS newest_base,
-         newest.created_us AS newest_us, oldest.first_offset, part.expired_before, part.positions, part.holes
+         newest.created_us AS newest_us, oldest.first_offset, part.expired_before, part.positions, part.holes,
+         queues.has_reservations
   FROM queues
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.name, stored.expired_before, stored.positions, stored.holes
@@ -63,7 +65,7 @@ WITH clock AS MATERIALIZED (
   LEFT JOIN cursors ON cursors.group_id = grp.id AND cursors.partition_id = extents.id
   CROSS JOIN LATERAL queen.backlog(
     extents.id, grp.name, queen.pending_from(cursors.committed, extents.first_offset, extents.expired_before, extents.next_offset),
-    extents.next_offset, extents.positions, extents.holes
+    extents.next_offset, extents.positions, extents.holes, extents.has_reservations
   ) AS backlog
   WHERE backlog.unconsumed > 0
 ), ages AS (

@@ -20,9 +20,11 @@ WITH owner AS (
     ), (
       SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment
       WHERE partition_id = part.id ORDER BY base_offset LIMIT 1
-    ), part.expired_before, newest.next_offset) AS start OFFSET 0
+    ), part.expired_before, newest.next_offset) AS start, (SELECT queen.has_reservations(id) FROM owner) OFFSET 0
   ) AS slowest
-  CROSS JOIN LATERAL queen.backlog(part.id, NULL, slowest.start, newest.next_offset, part.positions, part.holes) AS backlog
+  CROSS JOIN LATERAL queen.backlog(
+    part.id, NULL, slowest.start, newest.next_offset, part.positions, part.holes, slowest.has_reservations
+  ) AS backlog
   WHERE part.queue_id = (TABLE owner)
 ), marked AS (
   -- An empty `expired` decodes as ExpiredOffsets without holes or deferred messages.

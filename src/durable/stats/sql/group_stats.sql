@@ -47,12 +47,13 @@ WITH clock AS MATERIALIZED (
     WHERE stored.tenant = $1::uuid AND stored.name = names.queue OFFSET 0
   ) AS queue
 ), queues AS MATERIALIZED (
-  SELECT selected.*, $9::bigint[] IS NULL
+  SELECT selected.*, queen.has_reservations(id), $9::bigint[] IS NULL
     AND id IN (SELECT queen.sampled_queues(ARRAY(SELECT id FROM selected), $10::bigint)) AS is_large
   FROM selected
 ), extents AS MATERIALIZED (
   SELECT queues.name AS queue, part.id, newest.next_offset, newest.base_offset AS newest_base,
-         newest.created_us AS newest_us, oldest.first_offset, part.expired_before, part.positions, part.holes
+         newest.created_us AS newest_us, oldest.first_offset, part.expired_before, part.positions, part.holes,
+         queues.has_reservations
   FROM queues
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.expired_before, stored.positions, stored.holes
@@ -94,7 +95,7 @@ WITH clock AS MATERIALIZED (
   LEFT JOIN cursors ON cursors.group_id = page.id AND cursors.partition_id = extents.id
   CROSS JOIN LATERAL queen.backlog(
     extents.id, page.name, queen.pending_from(cursors.committed, extents.first_offset, extents.expired_before, extents.next_offset),
-    extents.next_offset, extents.positions, extents.holes
+    extents.next_offset, extents.positions, extents.holes, extents.has_reservations
   ) AS backlog
 ), totals AS MATERIALIZED (
   SELECT positions.group_id, count(*) FILTER (WHERE positions.is_leased) AS members,

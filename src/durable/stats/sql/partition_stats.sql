@@ -11,7 +11,7 @@ SELECT page.id, page.name, page.created_us,
 FROM (
   SELECT queen.now_us() AS now_us, ARRAY(
     SELECT grp.id FROM queen.queue_groups($1::uuid, $2::text) AS grp WHERE $3::text IS NULL OR grp.name = $3::text
-  ) AS groups
+  ) AS groups, (SELECT queen.has_reservations($4::bigint)) OFFSET 0
 ) AS clock
 CROSS JOIN (
   SELECT stored.id, stored.name, stored.created_us, stored.expired_before, stored.positions, stored.holes
@@ -42,6 +42,6 @@ CROSS JOIN LATERAL (
 ) AS progress
 CROSS JOIN LATERAL queen.backlog(
   page.id, $3::text, queen.pending_from(progress.committed, oldest.first_offset, page.expired_before, newest.next_offset),
-  newest.next_offset, page.positions, page.holes
+  newest.next_offset, page.positions, page.holes, clock.has_reservations
 ) AS backlog
 ORDER BY page.name

@@ -27,7 +27,7 @@ WITH clock AS MATERIALIZED (
     AND ($10::text IS NULL OR queue.name LIKE regexp_replace($10::text, '[!%_]', E'!\\&', 'g') || '%' ESCAPE '!')
   ORDER BY queue.name LIMIT $7::bigint OFFSET $8::bigint
 ), page AS MATERIALIZED (
-  SELECT selected.*, $14::bigint[] IS NULL
+  SELECT selected.*, queen.has_reservations(id), $14::bigint[] IS NULL
     AND id IN (SELECT queen.sampled_queues(ARRAY(SELECT id FROM selected), $15::bigint)) AS is_large
   FROM selected
 ), groups AS MATERIALIZED (
@@ -69,7 +69,7 @@ WITH clock AS MATERIALIZED (
 ), extents AS MATERIALIZED (
   SELECT page.id AS queue_id, part.id, newest.next_offset, newest.base_offset AS newest_base,
          newest.created_us AS newest_us, newest.count AS newest_count, newest.bytes AS newest_bytes,
-         oldest.first_offset, part.expired_before, part.positions, part.holes
+         oldest.first_offset, part.expired_before, part.positions, part.holes, page.has_reservations
   FROM page
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.expired_before, stored.positions, stored.holes
@@ -100,7 +100,7 @@ WITH clock AS MATERIALIZED (
     -- A group without a cursor starts at the oldest message.
     CASE WHEN positions.groups = group_counts.groups THEN positions.committed END,
     extents.first_offset, extents.expired_before, extents.next_offset
-  ), extents.next_offset, extents.positions, extents.holes) AS backlog
+  ), extents.next_offset, extents.positions, extents.holes, extents.has_reservations) AS backlog
 ), totals AS MATERIALIZED (
   SELECT parts.queue_id, count(*) AS partitions,
          coalesce(sum(parts.next_offset - parts.first_offset), 0)::bigint AS stored,
@@ -128,7 +128,7 @@ WITH clock AS MATERIALIZED (
   LEFT JOIN LATERAL (
     SELECT * FROM queen.backlog(
       parts.id, '', queen.pending_from(NULL, parts.first_offset, parts.expired_before, parts.next_offset),
-      parts.next_offset, parts.positions, parts.holes
+      parts.next_offset, parts.positions, parts.holes, parts.has_reservations
     ) WHERE $14::bigint[] IS NOT NULL OFFSET 0
   ) AS new_group ON true
   LEFT JOIN LATERAL (

@@ -6,7 +6,8 @@
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), page AS MATERIALIZED (
-  SELECT queue.id, queue.name, translate($7::text::jsonb ->> queue.id::text, '[]', '{}')::bigint[] AS only_ids
+  SELECT queue.id, queue.name, translate($7::text::jsonb ->> queue.id::text, '[]', '{}')::bigint[] AS only_ids,
+         queen.has_reservations(queue.id)
   FROM queen.durable_queue AS queue
   WHERE queue.tenant = $1::uuid AND ($2::text IS NULL OR queue.name = $2::text)
     AND ($4::text[] IS NULL OR queue.name LIKE ANY ($4::text[]))
@@ -36,7 +37,7 @@ WITH clock AS MATERIALIZED (
   GROUP BY cur.partition_id
 ), extents AS MATERIALIZED (
   SELECT page.id AS queue_id, page.name AS queue, part.id, part.name, newest.next_offset,
-         oldest.first_offset, part.expired_before, part.positions, part.holes
+         oldest.first_offset, part.expired_before, part.positions, part.holes, page.has_reservations
   FROM page
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.name, stored.expired_before, stored.positions, stored.holes
@@ -65,7 +66,7 @@ WITH clock AS MATERIALIZED (
     -- A group without a cursor starts at the oldest message.
     CASE WHEN positions.groups = group_counts.groups THEN positions.committed END,
     extents.first_offset, extents.expired_before, extents.next_offset
-  ), extents.next_offset, extents.positions, extents.holes) AS backlog
+  ), extents.next_offset, extents.positions, extents.holes, extents.has_reservations) AS backlog
 ), ranked AS MATERIALIZED (
   SELECT parts.queue, parts.id, parts.name, parts.pending_from, parts.pending,
          coalesce(least(parts.processing, parts.unconsumed), 0) AS processing

@@ -24,6 +24,7 @@ DECLARE
   last_base bigint;
   tail_offset bigint;
   has_absent_group boolean;
+  has_reservations boolean;
   has_groups boolean;
   consumed bigint;
   next_queue bigint;
@@ -59,6 +60,7 @@ BEGIN
     CONTINUE WHEN queue_row.id <> ALL (queue_ids);
     scanned := scanned + 1;
     has_absent_group := EXISTS (SELECT FROM queen.absent_groups(queue_row.tenant, queue_row.name));
+    has_reservations := queen.has_reservations(queue_row.id);
     FOR partition_row IN
       SELECT id, name, expired_before FROM queen.durable_partition WHERE queue_id = at_queue AND name > at_partition
       ORDER BY queue_id, name LIMIT greatest(partitions_max - scanned, 1)
@@ -84,9 +86,9 @@ BEGIN
         WHERE partition_id = partition_row.id AND base_offset <= last_base ORDER BY base_offset LIMIT 1;
         EXIT WHEN NOT FOUND OR (oldest_row.base_offset = last_base AND oldest_row.is_empty);
         -- A message that is reserved for one group does not wait for the others.
-        IF has_groups AND oldest_row.next_offset > consumed THEN
+        IF has_reservations AND has_groups AND oldest_row.next_offset > consumed THEN
           SELECT pending_from INTO consumed
-          FROM queen.backlog(partition_row.id, NULL, greatest(consumed, oldest_row.first_offset), tail_offset, NULL, NULL);
+          FROM queen.backlog(partition_row.id, NULL, greatest(consumed, oldest_row.first_offset), tail_offset, NULL, NULL, true);
         END IF;
         EXIT WHEN oldest_row.next_offset > consumed;
         IF oldest_row.due_us >= now_us THEN

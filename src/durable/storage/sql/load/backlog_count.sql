@@ -15,7 +15,9 @@ CROSS JOIN LATERAL (
   ), (
     SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment
     WHERE partition_id = p.id ORDER BY base_offset LIMIT 1
-  ), p.expired_before, newest.next_offset) AS start OFFSET 0
+  ), p.expired_before, newest.next_offset) AS start, (SELECT queen.has_reservations($1::bigint)) OFFSET 0
 ) AS slowest
-CROSS JOIN LATERAL queen.backlog(p.id, NULL, slowest.start, newest.next_offset, p.positions, p.holes) AS backlog
+CROSS JOIN LATERAL queen.backlog(
+  p.id, NULL, slowest.start, newest.next_offset, p.positions, p.holes, slowest.has_reservations
+) AS backlog
 WHERE q.id = $1 AND p.queue_id = $1

@@ -134,6 +134,7 @@ fixtures! {
     opens_0_6_0: "0.6.0",
     opens_0_7_3: "0.7.3",
     opens_0_7_5: "0.7.5",
+    opens_schema_22: "schema_22",
 }
 
 #[test]

@@ -365,9 +365,10 @@ impl CachedPartition {
         assert!(self.has_all_cursors, "validation loaded them");
         let expired = self.expired.as_ref();
         let start = self.slowest(groups.len()).max(expired.map_or(0, |expired| expired.before));
-        let holes = match self.reservations.is_empty() {
-            true => expired.map_or(0, |expired| expired.holes_from(start)),
-            false => count_from(&self.counted_holes(), start),
+        let holes = if self.reservations.is_empty() {
+            expired.map_or(0, |expired| expired.holes_from(start))
+        } else {
+            count_from(&self.counted_holes(), start)
         };
         let consumed = self.reservations.count_consumed(start, |group| {
             groups.get(group).map_or(i64::MAX, |&id| self.cursor(id).committed)

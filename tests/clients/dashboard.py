@@ -147,7 +147,7 @@ def check_durable_data():
     visit("groups", "billing")
     act("Seek")
     assert len(api("pop/queue/orders?consumerGroup=billing")["messages"]) == 6
-    assert len(api("pop/queue/orders")["messages"]) == 6, "viewing consumed nothing"
+    assert len(api("pop/queue/orders")["messages"]) == 5, "viewing consumed nothing, and the replay is for billing"
 
 
 def check_failing_jobs():

@@ -10,6 +10,7 @@ mod head;
 mod octets;
 mod parse;
 mod percent;
+mod repeated;
 mod response;
 mod simd;
 mod target;
@@ -20,6 +21,7 @@ pub use error::ParseError;
 pub use head::{FieldSlots, Framing, Head, HeadScan, Method, ParsedHead, Version};
 pub use parse::parse_head;
 pub use percent::{FormPairs, decode_path_segment, form_pairs};
+pub use repeated::HeadPattern;
 pub use response::{
     CONTINUE, ResponseHead, ResponseStyle, Written, end_streamed_response, insert_header,
     response_head_len, start_streamed_response, write_chunk, write_head, write_response,

@@ -216,6 +216,40 @@ impl<S: HttpService> Connections<S> {
         let Some(handle) = self.handle_for(request_id) else {
             return false;
         };
+        self.respond_on(&handle, request_id, body, write)
+    }
+
+    /// Like [`Self::respond`], for a request and its followers, whose responses deliver nothing.
+    /// `write` is called again only if the style changes.
+    pub fn respond_to_all(
+        &self,
+        request_id: RequestId,
+        write: impl Fn(ResponseStyle, &mut BytesMut),
+    ) {
+        let Some(handle) = self.handle_for(request_id) else {
+            return;
+        };
+        let (mut encoded, mut encoded_style) = (BytesMut::new(), None);
+        for index in 0..request_id.requests() {
+            self.respond_on(&handle, request_id.nth(index), None, |style, out| {
+                if encoded_style.replace(style) != Some(style) {
+                    encoded.clear();
+                    write(style, &mut encoded);
+                }
+                out.extend_from_slice(&encoded);
+                None
+            });
+        }
+    }
+
+    #[inline]
+    fn respond_on(
+        &self,
+        handle: &HandleOf<S>,
+        request_id: RequestId,
+        body: Option<Bytes>,
+        write: impl FnOnce(ResponseStyle, &mut BytesMut) -> Option<S::Delivery>,
+    ) -> bool {
         let buffer = handle.outbox.borrow_mut().begin_response(request_id.request);
         let Some(mut buffer) = buffer else {
             return false;

@@ -49,6 +49,8 @@ pub struct RequestId {
     pub connection: u32,
     /// Sequence number of the request on its connection, from 0.
     pub request: u64,
+    /// The requests directly after this one that have been joined to it, and get the same response.
+    pub followers: u8,
     /// Distinguishes successive connections in the same slot.
     pub generation: u64,
 }
@@ -56,7 +58,7 @@ pub struct RequestId {
 impl RequestId {
     /// Marks an internal command, whose reply is discarded.
     pub const NONE: RequestId =
-        RequestId { core: u16::MAX, connection: 0, request: 0, generation: 0 };
+        RequestId { core: u16::MAX, connection: 0, request: 0, followers: 0, generation: 0 };
 
     const PEER_LINK: u32 = u32::MAX;
     const PART: u32 = u32::MAX - 1;
@@ -71,15 +73,27 @@ impl RequestId {
         }
     }
 
+    /// The number of requests, including the followers.
+    #[inline]
+    pub const fn requests(self) -> usize {
+        1 + self.followers as usize
+    }
+
+    /// The single request that is `index` after this one.
+    #[inline]
+    pub const fn nth(self, index: usize) -> RequestId {
+        RequestId { request: self.request + index as u64, followers: 0, ..self }
+    }
+
     /// See [`Origin::Part`].
     pub const fn part(core: u16, request: u64) -> RequestId {
-        RequestId { core, connection: Self::PART, request, generation: 0 }
+        RequestId { core, connection: Self::PART, request, followers: 0, generation: 0 }
     }
 
     /// Identifies a request that another broker forwarded to this core. `generation` comes from
     /// [`PeerSlot::link_generation`].
     pub const fn forwarded(core: u16, generation: u64, request: u64) -> RequestId {
-        RequestId { core, connection: Self::PEER_LINK, request, generation }
+        RequestId { core, connection: Self::PEER_LINK, request, followers: 0, generation }
     }
 
     /// Whether the request was forwarded by another broker.

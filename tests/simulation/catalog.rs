@@ -91,8 +91,13 @@ impl Harness {
 
     fn submit(&mut self, core: usize, command: Command<'_>) {
         self.requests += 1;
-        let request_id =
-            RequestId { core: core as u16, connection: 1, request: self.requests, generation: 1 };
+        let request_id = RequestId {
+            core: core as u16,
+            connection: 1,
+            request: self.requests,
+            followers: 0,
+            generation: 1,
+        };
         let submitted = submit(&mut self.cores[core], MonoTime::ZERO, request_id, TENANT, command);
         if submitted.ready().is_none() {
             self.open.insert(request_id);

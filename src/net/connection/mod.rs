@@ -6,6 +6,7 @@ mod hangup;
 mod large_body;
 mod memory;
 mod order;
+mod run;
 
 use std::future::poll_fn;
 use std::io;
@@ -30,6 +31,7 @@ use queen_http::{
 use queen_runtime::{self as runtime, AcceptError};
 use queen_types::MonoTime;
 use queen_types::limits;
+pub use run::Run;
 
 /// Consecutive reads that may complete without waiting before the task yields.
 const IMMEDIATE_READS_MAX: u32 = 8;
@@ -319,11 +321,15 @@ impl<S: HttpService> ConnectionTask<S> {
             if self.order.hold(self.core.service(), &self.handle, &head) {
                 return Dispatch::Progress;
             }
-            self.call(&head, Body::Borrowed(body), None, total == unread.len());
+            let (taken_bytes, largest_bytes) =
+                self.call_run(&head, length..total).unwrap_or_else(|| {
+                    self.call(&head, Body::Borrowed(body), None, total == unread.len());
+                    (total, total)
+                });
             self.request_len = 0;
             self.continue_due = false;
-            self.largest_request_bytes = self.largest_request_bytes.max(total);
-            self.input.consume(total);
+            self.largest_request_bytes = self.largest_request_bytes.max(largest_bytes);
+            self.input.consume(taken_bytes);
             return Dispatch::Progress;
         }
         if self.request_len == 0 {

@@ -242,7 +242,7 @@ mod tests {
     }
 
     fn request_id(request: u64) -> RequestId {
-        RequestId { core: 0, connection: 3, request, generation: 1 }
+        RequestId { core: 0, connection: 3, request, followers: 0, generation: 1 }
     }
 
     fn pop(wait_ms: Option<u64>) -> Command {

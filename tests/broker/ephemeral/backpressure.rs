@@ -50,7 +50,9 @@ fn with_full_channel(broker: &Broker, action: impl FnOnce(&mut Client)) {
     let shard = broker.stop_thread("shard-1");
     waitpid(shard, Some(WaitPidFlag::__WALL)).unwrap();
     let before = hops(&mut observer);
-    let push = observer.request_bytes("POST", PUSH, Some(push_to(1).to_string().as_bytes()));
+    // Pushes with a TTL are not joined, so each takes a slot.
+    let push = json!({"queue": queue_on(1), "ttlMs": 600_000, "messages": [{"payload": 1}]});
+    let push = observer.request_bytes("POST", PUSH, Some(push.to_string().as_bytes()));
     for filler in &mut fillers {
         filler.send_raw(&push.repeat(PIPELINE_REQUESTS_MAX));
     }

@@ -388,7 +388,8 @@ fn drive_shard(number: u16, registry: &Arc<QueueRegistry>, policy: Policy) {
     let mut now = MonoTime::ZERO;
     let mut serve = |mut command: Command<'_>| {
         request += 1;
-        let client = RequestId { core: number, connection: 0, request, generation: 0 };
+        let client =
+            RequestId { core: number, connection: 0, request, followers: 0, generation: 0 };
         let mut effects = Vec::new();
         let tenant = TenantId::DEFAULT;
         shard.apply(now, client, tenant, &mut command, &mut effects);

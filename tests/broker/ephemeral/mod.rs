@@ -24,6 +24,7 @@ mod oversized_batches;
 mod partitions;
 mod pause;
 mod payloads;
+mod pipelined_pushes;
 mod presence;
 mod request_reply;
 mod slow_crossings;

@@ -94,7 +94,7 @@ impl ShardPair {
 }
 
 fn request_id(core: usize, request: u64) -> RequestId {
-    RequestId { core: core as u16, connection: 0, request, generation: 0 }
+    RequestId { core: core as u16, connection: 0, request, followers: 0, generation: 0 }
 }
 
 fn push(queue: &str, partition: &str, payload: &'static str) -> Command<'static> {

@@ -62,7 +62,7 @@ fn ready_flag_may_clear_during_pop() {
     let mut effects = Vec::new();
     let mut pop = |request| {
         let pop = Pop { wait_ms: Some(1_000), ..pop_of("g") };
-        let client = RequestId { core: home, connection: 0, request, generation: 0 };
+        let client = RequestId { core: home, connection: 0, request, followers: 0, generation: 0 };
         let (tenant, mut command) = (TenantId::DEFAULT, Command::Pop(pop));
         shard.apply(MonoTime::ZERO, client, tenant, &mut command, &mut effects);
         shard.cancel(MonoTime::ZERO, client, &mut effects);
@@ -128,7 +128,7 @@ fn pop_waiting(client: &mut Client, queue: &Queue, query: &str) -> usize {
 
 /// Pushes `payloads`, resets the queue and returns the push reply.
 fn push_and_reset(shard: &mut Shard, partition: &str, payloads: Vec<Bytes>) -> Reply {
-    let client = RequestId { core: 0, connection: 0, request: 0, generation: 0 };
+    let client = RequestId { core: 0, connection: 0, request: 0, followers: 0, generation: 0 };
     let push = Push {
         queue: queue(),
         partition: PartitionName::new(partition).expect("valid name"),

@@ -63,8 +63,13 @@ impl TestShard {
     ) -> Option<Reply> {
         self.now = MonoTime::ZERO.after_ms(ms);
         self.requests += 1;
-        let request_id =
-            RequestId { core: 0, connection: 0, request: self.requests, generation: 0 };
+        let request_id = RequestId {
+            core: 0,
+            connection: 0,
+            request: self.requests,
+            followers: 0,
+            generation: 0,
+        };
         let tenant = TenantId::DEFAULT;
         self.shard.apply(self.now, request_id, tenant, &mut command, &mut self.effects);
         let mut own_reply = None;

@@ -113,8 +113,13 @@ impl Broker {
     pub(super) fn submit(&mut self, command: Command<'_>) -> RequestId {
         self.requests += 1;
         let core = self.requests as usize % self.mesh.len();
-        let id =
-            RequestId { core: core as u16, connection: 0, request: self.requests, generation: 0 };
+        let id = RequestId {
+            core: core as u16,
+            connection: 0,
+            request: self.requests,
+            followers: 0,
+            generation: 0,
+        };
         let reply = self.mesh.cores[core]
             .command(self.mesh.now, id, self.tenant, command)
             .ready()

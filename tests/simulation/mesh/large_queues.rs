@@ -111,7 +111,7 @@ impl Driver {
 
     fn next_id(&mut self) -> RequestId {
         self.requests += 1;
-        RequestId { core: 0, connection: 0, request: self.requests, generation: 0 }
+        RequestId { core: 0, connection: 0, request: self.requests, followers: 0, generation: 0 }
     }
 
     /// Runs one event, and checks how many rings it visits.

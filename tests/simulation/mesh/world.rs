@@ -220,8 +220,13 @@ impl World {
         }
         self.step += 1;
         self.clients += 1;
-        let request_id =
-            RequestId { core: core as u16, connection: self.clients, request: 0, generation: 0 };
+        let request_id = RequestId {
+            core: core as u16,
+            connection: self.clients,
+            request: 0,
+            followers: 0,
+            generation: 0,
+        };
         let mut pending = Request {
             tenant,
             queue,

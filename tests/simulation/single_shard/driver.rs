@@ -234,7 +234,7 @@ impl Simulation {
 
     fn request_id(&mut self) -> RequestId {
         self.clients += 1;
-        RequestId { core: 0, connection: self.clients, request: 0, generation: 0 }
+        RequestId { core: 0, connection: self.clients, request: 0, followers: 0, generation: 0 }
     }
 
     /// Runs a command. The reply is `None` if it parked.

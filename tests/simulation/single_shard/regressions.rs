@@ -62,7 +62,7 @@ impl Core {
 
     fn request_id(&mut self) -> RequestId {
         self.clients += 1;
-        RequestId { core: 0, connection: self.clients, request: 0, generation: 0 }
+        RequestId { core: 0, connection: self.clients, request: 0, followers: 0, generation: 0 }
     }
 
     fn command(&mut self, command: Command<'_>) -> Option<Reply> {
@@ -101,7 +101,7 @@ impl Core {
     fn park(&mut self, partition: Option<&str>, batch: u32) -> RequestId {
         let reply = self.command(pop(partition, "g", batch, Some(60_000)));
         assert!(reply.is_none(), "{reply:?}");
-        RequestId { core: 0, connection: self.clients, request: 0, generation: 0 }
+        RequestId { core: 0, connection: self.clients, request: 0, followers: 0, generation: 0 }
     }
 
     fn configure(&mut self, window_buffer: WindowBuffer) {

@@ -286,7 +286,8 @@ mod tests {
     use crate::types::{Command, Incarnation, Push, Reply};
     use queen_types::{PartitionName, QueueName, RequestId, TenantId};
 
-    const CLIENT: RequestId = RequestId { core: 0, connection: 1, request: 0, generation: 0 };
+    const CLIENT: RequestId =
+        RequestId { core: 0, connection: 1, request: 0, followers: 0, generation: 0 };
 
     /// Returns a shard that has run one slice of a depth report.
     fn measuring_shard() -> Shard {

@@ -67,7 +67,7 @@ fn long_poll() -> Pop<'static> {
 }
 
 fn client(connection: u32) -> RequestId {
-    RequestId { core: 0, connection, request: 0, generation: 0 }
+    RequestId { core: 0, connection, request: 0, followers: 0, generation: 0 }
 }
 
 impl Test {

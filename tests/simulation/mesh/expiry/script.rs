@@ -201,8 +201,13 @@ impl Script {
         self.requests += 1;
         self.unanswered += 1;
         let core = self.requests as usize % self.mesh.len();
-        let request_id =
-            RequestId { core: core as u16, connection: 0, request: self.requests, generation: 0 };
+        let request_id = RequestId {
+            core: core as u16,
+            connection: 0,
+            request: self.requests,
+            followers: 0,
+            generation: 0,
+        };
         let reply = self.event(core, |mesh| {
             mesh.cores[core].command(mesh.now, request_id, TENANT, command).ready().map(into_reply)
         });

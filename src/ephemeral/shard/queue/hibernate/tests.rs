@@ -145,8 +145,13 @@ impl Shards {
 
     fn command(&mut self, shard: u16, mut command: Command<'_>) -> RequestId {
         self.clients += 1;
-        let request_id =
-            RequestId { core: shard, connection: self.clients, request: 0, generation: 0 };
+        let request_id = RequestId {
+            core: shard,
+            connection: self.clients,
+            request: 0,
+            followers: 0,
+            generation: 0,
+        };
         let now = self.now();
         let mut effects = Vec::new();
         let tenant = TenantId::DEFAULT;

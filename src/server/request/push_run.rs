@@ -1,0 +1,92 @@
+//! Starts the ephemeral pushes of a [`Run`]. They share the work of routing and authorization, and
+//! consecutive ones to a partition reach its shard as one command.
+//!
+//! Each push is still decoded, checked against its token's scope and charged to the rate limit.
+
+use super::handler::RequestHandler;
+use crate::core::{Response, Submission};
+use crate::routing::router::{Intent, Routed};
+use queen_api::BodyBytes;
+use queen_ephemeral::types::{Command, JoinedPushes};
+use queen_http::Head;
+use queen_net::Run;
+use queen_runtime as runtime;
+use queen_types::{MonoTime, RequestId, TenantId};
+
+/// Takes no request if the head is rejected, so that each one gets its error in the usual way.
+pub(super) fn start(handler: &RequestHandler, head: &Head<'_>, run: &mut Run<'_, RequestHandler>) {
+    let Ok(Routed::Matched(route, mut request)) =
+        handler.router.route(head, BodyBytes::borrowed(b""))
+    else {
+        return;
+    };
+    let tenant = request.tenant;
+    let mut pushes = PendingPushes { handler, tenant, now: runtime::now(), joined: None };
+    while let Some((request_id, body)) = run.take(|| handler.recorder.begin(route.index())) {
+        handler.counters.requests.add(1);
+        if handler.router.tenancy {
+            handler.connections.set_tenant(request_id, tenant);
+        }
+        request.body = BodyBytes::borrowed(body);
+        let intent = route.decode(&request, |tenant| handler.registry.admits(tenant));
+        let is_relayed =
+            |intent| handler.may_relay() && handler.needs_relay(tenant, intent, request_id);
+        let is_local = !intent.as_ref().is_ok_and(is_relayed);
+        match intent {
+            Ok(Intent::Ephemeral(Command::Push(push))) if is_local && !push.payloads.is_empty() => {
+                pushes.add(JoinedPushes::new(request_id, push));
+            }
+            intent => {
+                pushes.submit();
+                pushes.respond(request_id, handler.submit(route, &request, intent, request_id));
+                // The core may have seen a later time.
+                pushes.now = runtime::now();
+            }
+        }
+    }
+    pushes.submit();
+    // A request for another route would otherwise be held behind responses that are known.
+    handler.flush_if_due();
+}
+
+/// The pushes that have been admitted, and wait for others to join them.
+struct PendingPushes<'a> {
+    handler: &'a RequestHandler,
+    tenant: TenantId,
+    now: MonoTime,
+    joined: Option<JoinedPushes<'a>>,
+}
+
+impl<'a> PendingPushes<'a> {
+    #[inline]
+    fn add(&mut self, mut next: JoinedPushes<'a>) {
+        let JoinedPushes { request_id, push } = &next;
+        let (queue, messages) = (push.queue.as_str(), push.payloads.len());
+        let mut core = self.handler.event_loop.core_unflushed();
+        let charged = core.charge(self.now, self.tenant, queue, messages);
+        drop(core);
+        if let Err(err) = charged {
+            self.submit();
+            return self.respond(*request_id, Submission::error(err));
+        }
+        if !self.joined.as_mut().is_some_and(|joined| joined.try_append(&mut next)) {
+            self.submit();
+            self.joined = Some(next);
+        }
+    }
+
+    fn submit(&mut self) {
+        if let Some(JoinedPushes { request_id, push }) = self.joined.take() {
+            let mut core = self.handler.event_loop.core_unflushed();
+            let outcome = core.command(self.now, request_id, self.tenant, Command::Push(push));
+            drop(core);
+            self.respond(request_id, outcome.map(Response::Ephemeral));
+        }
+    }
+
+    fn respond(&self, request_id: RequestId, outcome: Submission<Response<'_>>) {
+        if let Some(response) = outcome.ready() {
+            self.handler.responder().send(request_id, response);
+        }
+    }
+}

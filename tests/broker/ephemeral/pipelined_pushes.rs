@@ -126,14 +126,19 @@ fn rate_limit_admits_the_pushes_that_fit() {
     let metrics = broker.metrics();
     for (status, count) in [(201, 5.0), (429, 7.0)] {
         let labels = format!(r#"method="POST",route="{PUSH}",status="{status}""#);
-        assert_eq!(metrics_sample(&metrics, &format!("queen_http_responses_total{{{labels}}}")), count);
+        assert_eq!(
+            metrics_sample(&metrics, &format!("queen_http_responses_total{{{labels}}}")),
+            count
+        );
     }
 }
 
 #[test]
 fn scope_is_checked_for_each_push() {
     let broker = BrokerBuilder::any().set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET).start();
-    let token = bearer_with(json!({"role": "read-write", "queen_scope": {"ephemeral": {"produce": ["mine"]}}}));
+    let token = bearer_with(
+        json!({"role": "read-write", "queen_scope": {"ephemeral": {"produce": ["mine"]}}}),
+    );
     let mut client = broker.client().with_header("authorization", &token);
     let bodies = ["mine", "mine", "theirs", "mine"].map(|queue| push(queue, &[json!(1)]));
     for _ in 0..2 {
@@ -154,7 +159,8 @@ fn pushes_of_one_read_cross_to_their_shard_together() {
     let broker = BrokerBuilder::new(Setup::with_shards(2)).start();
     let hops = || {
         let metrics = broker.metrics();
-        let of = |core| metrics_sample(&metrics, &format!(r#"queen_core_hops_total{{core="{core}"}}"#));
+        let of =
+            |core| metrics_sample(&metrics, &format!(r#"queen_core_hops_total{{core="{core}"}}"#));
         of(0) + of(1)
     };
     let queue = broker.queue_named("q");

@@ -4,9 +4,10 @@
 # docs/operations/deployment.md states what has been tested.
 
 FROM rust:1-bookworm AS binary
+RUN rustup component add llvm-tools
 WORKDIR /src
 COPY . .
-RUN cargo build --profile dist --locked --bin queen && install -s target/dist/queen /queen
+RUN bash packaging/build.sh && install -s target/tuned/queen /queen
 
 FROM debian:bookworm-slim
 # The major version is fixed, because no other can open the data directory.

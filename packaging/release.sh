@@ -4,7 +4,7 @@
 #
 #   bash packaging/release.sh [--broker PATH] [--out DIRECTORY]
 #
-#   --broker PATH     broker executable to package (default: build it with the dist profile)
+#   --broker PATH     broker executable to package (default: the tuned build of packaging/build.sh)
 #   --out DIRECTORY   output directory (default: target/packages)
 set -euo pipefail
 umask 022
@@ -35,10 +35,7 @@ cd "$checkout"
 require_rust
 require_programs strip:binutils objdump:binutils dpkg-deb:dpkg python3 node:nodejs npm
 python3 -m pip --version >/dev/null 2>&1 || apt_install python3-pip
-if [ -z "$broker" ]; then
-  cargo build --profile dist --locked --bin queen
-  broker=$target_dir/dist/queen
-fi
+[ -n "$broker" ] || broker=$(bash packaging/build.sh)
 
 version=$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml)
 [ "$("$broker" --version | cut -d' ' -f2)" = "$version" ] || fail "$broker is not version $version; rebuild it"

@@ -6,7 +6,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh
 install_test_programs
 check_slow_test_requirements
-require_programs git pgrep:procps
+require_programs git openssl pgrep:procps
 cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
 
 # The simulations that run more seeds than in tests/all.sh.
@@ -40,6 +40,7 @@ step "repeated kills" env QUEEN_TEST_KILLS=50 "${cargo_test[@]}" --test broker d
 step "cluster history" "${cargo_test[@]}" --test history -- --nocapture
 fork_step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --test broker random_api -- --ignored
 step "overload in 256 MiB" python3 tests/memory_limit.py "$debug_broker" 256 3
+step "training of the tuned build" env TMPDIR="$(fast_temp_dir)" python3 -B packaging/training/main.py "$debug_broker" --scale 0.002
 step "dependencies" bash tests/dependencies.sh
 step "Python, JavaScript and shell lint" bash tests/lint.sh
 step "workflows" bash tests/workflows.sh

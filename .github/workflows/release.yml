@@ -32,13 +32,17 @@ jobs:
           - { architecture: amd64, runner: ubuntu-24.04 }
           - { architecture: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 45
+    timeout-minutes: 90
     # The build system determines the minimum glibc, and the runner's own is too recent.
-    container: rust:1.95-bookworm
+    container:
+      image: rust:1.95-bookworm
+      # Docker's default profile blocks io_uring, which the training must use.
+      options: --security-opt seccomp=unconfined
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - run: rustup component add llvm-tools
       - run: bash packaging/release.sh --out dist
       - run: bash tests/package.sh dist
       - name: Check that the tag names this version
@@ -62,7 +66,7 @@ jobs:
           - { architecture: amd64, runner: ubuntu-24.04 }
           - { architecture: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 45
+    timeout-minutes: 90
     permissions:
       contents: read
       packages: write

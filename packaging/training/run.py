@@ -1,0 +1,47 @@
+"""The state that the workloads of one broker share."""
+
+import math
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from itertools import count
+from random import Random
+
+from broker import Broker, TrainingError
+from payloads import Payloads
+
+from clients import Http, Session
+
+WORDS = "orders mail thumbnails events billing.invoices audit-log inbox search_index notifications tx".split()
+
+
+@dataclass
+class Run:
+    broker: Broker
+    random: Random
+    payloads: Payloads
+    scale: float
+    # Closes the connections after each workload.
+    connections: ExitStack = field(default_factory=ExitStack)
+    serial: Iterator[int] = field(default_factory=count)
+
+    def times(self, repeats: int) -> range:
+        return range(math.ceil(repeats * self.scale))
+
+    def name(self) -> str:
+        """Returns a new name for a queue, partition, group or key. Most are short, and some have a UUID's length."""
+        suffix = f"-{self.random.getrandbits(128):032x}" if self.random.random() < 0.15 else ""
+        return f"{self.random.choice(WORDS)}-{next(self.serial)}{suffix}"
+
+    def clients(self, number: int) -> list[Http]:
+        """Opens connections with different headers."""
+        return [self.connections.enter_context(closing(Http(self.broker, next(self.serial)))) for _ in range(number)]
+
+    def session(self) -> Session:
+        return self.connections.enter_context(closing(Session(self.broker)))
+
+
+def expect(condition: bool, response: object) -> None:
+    """For the failures that a response reports in its body."""
+    if not condition:
+        raise TrainingError(f"unexpected response: {str(response)[:500]}")

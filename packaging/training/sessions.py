@@ -1,0 +1,130 @@
+"""Workloads for calls and topics."""
+
+from run import Run
+
+from clients import CALL, CREDIT, END, ERROR, JSON, MESSAGE, PART, PUBLISH, REPLY, TTL, Frame, Session, encode_frames
+
+TRACE = b'{"traceparent":"00-7d3e1c0a5b9f4e2d8c6a1b3f5e7d9c0b-2f4a6c8e0b1d3f5a-01"}'
+# Above the largest batch, so that a worker receives all calls of one before it replies.
+SLOTS = 1024
+
+
+def new_worker(run: Run) -> tuple[bytes, Session]:
+    service, worker = run.name(), run.session()
+    worker.control("serve", queue=service, slots=SLOTS)
+    return service.encode(), worker
+
+
+def echo(run: Run, worker: Session, count: int) -> None:
+    replies = [Frame(REPLY, call.flags, call.id, 1, 0, b"", b"", call.payload) for call in worker.receive(count, CALL)]
+    if run.random.random() < 0.1:
+        run.random.shuffle(replies)
+    worker.send(encode_frames(replies))
+
+
+def calls_in_batches(run: Run, repeats: int, batch_max: int) -> None:
+    def batch(service: bytes) -> tuple[bytes, int]:
+        flags = JSON if run.random.random() < 0.8 else 0
+        headers = TRACE if run.random.random() < 0.2 else b""
+        timeout_ms = run.random.choice([30_000, 60_000])
+        payloads = enumerate(run.payloads.choose(run.random.randint(1, batch_max)), run.random.randrange(1 << 20))
+        frames = [Frame(CALL, flags, number, 0, timeout_ms, service, headers, each) for number, each in payloads]
+        return encode_frames(frames), len(frames)
+
+    services, workers = zip(*(new_worker(run) for _ in range(4)))
+    callers = [run.session() for _ in services]
+    variants = [[batch(service) for _ in run.times(20)] for service in services]
+    for _ in run.times(repeats):
+        messages, counts = zip(*map(run.random.choice, variants))
+        for caller, message in zip(callers, messages):
+            caller.send(message)
+        for worker, count in zip(workers, counts):
+            echo(run, worker, count)
+        for caller, count in zip(callers, counts):
+            caller.receive(count, REPLY)
+
+
+def calls(run: Run) -> None:
+    for repeats, batch_max in ((2500, 1), (500, 50), (100, 600)):
+        with run.connections:
+            calls_in_batches(run, repeats, batch_max)
+
+
+def calls_to_several_workers(run: Run) -> None:
+    """The calls outnumber the slots, so each worker gets as many as it has slots, and the others wait."""
+    service, caller, workers = run.name(), run.session(), [run.session() for _ in range(4)]
+    for worker in workers:
+        worker.control("serve", queue=service, slots=4)
+    for _ in run.times(300):
+        payloads = enumerate(run.payloads.choose(32))
+        frames = [Frame(CALL, JSON, number, 0, 60_000, service.encode(), b"", each) for number, each in payloads]
+        caller.send(encode_frames(frames))
+        for _ in range(2):
+            received = [worker.receive(4, CALL) for worker in workers]
+            for worker, own in zip(workers, received):
+                worker.send(encode_frames([call._replace(kind=REPLY, value=0) for call in own]))
+        caller.receive(32, REPLY)
+
+
+def failing_calls(run: Run) -> None:
+    service, worker = new_worker(run)
+    caller = run.session()
+    for number in run.times(50):
+        caller.send(encode_frames([Frame(CALL, JSON, number, 0, 60_000, service, payload=b"null")]))
+        [call] = worker.receive(1, CALL)
+        worker.send(encode_frames([Frame(ERROR, JSON, call.id, 1, name=b"not_found", payload=b'{"error":"unknown"}')]))
+        caller.receive(1, ERROR)
+
+
+def http_calls(run: Run) -> None:
+    service, worker = new_worker(run)
+    clients = run.clients(8)
+    for _ in run.times(1000):
+        for client, payload in zip(clients, run.payloads.choose(len(clients))):
+            client.send(client.post("/api/v1/ephemeral/request", b'{"queue":"%s","payload":%s}' % (service, payload)))
+        echo(run, worker, len(clients))
+        for client in clients:
+            client.receive()
+
+
+def streamed_calls(run: Run) -> None:
+    service, worker = new_worker(run)
+    caller = run.session()
+    for number in run.times(200):
+        caller.send(encode_frames([Frame(CALL, JSON | PART, number, 0, 60_000, service, payload=b'{"prompt":"go"}')]))
+        [call] = worker.receive(1, CALL)
+        # At most 200 parts, which stay within the initial credit.
+        for _ in range(10):
+            parts = run.payloads.choose(run.random.choice([1, 1, 20]), large_share=0)
+            worker.send(encode_frames([Frame(REPLY, JSON | PART, call.id, 1, payload=part) for part in parts]))
+            caller.receive(len(parts), REPLY)
+            caller.send(encode_frames([Frame(CREDIT, id=number, value=sum(len(part) + 256 for part in parts))]))
+        worker.send(encode_frames([Frame(END, id=call.id, member=1)]))
+        caller.receive(1, END)
+
+
+def topics(run: Run) -> None:
+    for subscriber_count, repeats in ((2, 800), (40, 200)):
+        with run.connections:
+            publish(run, subscriber_count, repeats)
+
+
+def publish(run: Run, subscriber_count: int, repeats: int) -> None:
+    topic, publisher = run.name(), run.session()
+    subscribers = [run.session() for _ in range(subscriber_count)]
+    for subscriber in subscribers:
+        subscriber.control("subscribe", queue=topic, credit=500)
+    used_credit = 0
+    for index in run.times(repeats):
+        payloads = run.payloads.choose(run.random.choice([1, 1, 1, 5, 40]))
+        flags, ttl_ms = (JSON, 0) if index % 8 else (JSON | TTL, 600_000)
+        frames = [Frame(PUBLISH, flags, n, 0, ttl_ms, topic.encode(), b"", each) for n, each in enumerate(payloads)]
+        publisher.send(encode_frames(frames))
+        publisher.receive(len(frames), REPLY)
+        for subscriber in subscribers:
+            subscriber.receive(len(frames), MESSAGE)
+        used_credit += len(frames)
+        if used_credit > 100:
+            for subscriber in subscribers:
+                subscriber.send(encode_frames([Frame(CREDIT, member=1, value=used_credit)]))
+            used_credit = 0

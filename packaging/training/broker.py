@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.parse import quote
 
 HOST = "127.0.0.1"
 TIMEOUT_S = 120
@@ -31,11 +32,13 @@ class Setup:
     has_tokens: bool = False
     has_tls: bool = False
     is_durable: bool = False
+    # That of another broker, whose cluster this one then joins.
+    database_url: str = ""
     # The counts of busy polling grow with time instead of work, and would outweigh the others.
     spin_us: int = 0
 
     def __str__(self) -> str:
-        features = {"tokens": self.has_tokens, "TLS": self.has_tls, "PostgreSQL": self.is_durable}
+        features = {"tokens": self.has_tokens, "TLS": self.has_tls, "busy polling": self.spin_us}
         return ", ".join([f"shards={self.shards}", f"io={self.io}", *(name for name in features if features[name])])
 
 
@@ -44,7 +47,15 @@ class Broker:
     port: int
     secret: str | None
     tls: ssl.SSLContext | None
-    log: Path
+    directory: Path
+
+    def log(self) -> str:
+        return (self.directory / "log").read_text()
+
+    def database_url(self) -> str:
+        """Of its embedded PostgreSQL."""
+        sockets = (self.directory / "data/socket-dir").read_text().strip()
+        return f"postgres://queen@{quote(sockets, safe='')}/postgres"
 
     def connect(self) -> socket.socket:
         connection = socket.create_connection((HOST, self.port), TIMEOUT_S)
@@ -87,6 +98,8 @@ def environment(setup: Setup, directory: Path, secret: str | None) -> dict[str, 
     env |= {"QUEEN_PIN": "off", "QUEEN_SPIN_US": str(setup.spin_us)}
     if not setup.is_durable:
         env["QUEEN_DURABLE"] = "off"
+    if setup.database_url:
+        env["DATABASE_URL"] = setup.database_url
     if secret:
         env |= {"JWT_ENABLED": "on", "JWT_SECRET": secret}
     if setup.has_tls:
@@ -111,7 +124,7 @@ def running(program: Path, setup: Setup) -> Iterator[Broker]:
             wait_until("the broker", lambda: process.poll() is not None or url.exists() and bool(url.read_text()))
             if process.poll() is not None:
                 raise TrainingError("the broker did not start")
-            yield Broker(int(url.read_text().rpartition(":")[2]), secret, tls, log)
+            yield Broker(int(url.read_text().rpartition(":")[2]), secret, tls, directory)
             process.terminate()
             if status := process.wait(TIMEOUT_S):
                 raise TrainingError(f"the broker exited with status {status}")

@@ -9,11 +9,13 @@ import signal
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from random import Random
 
 import sessions
-from broker import Setup, TrainingError, running
+from broker import Broker, Setup, TrainingError, running, wait_until
 from payloads import Payloads
 from run import Run
 
@@ -43,34 +45,49 @@ DURABLE: list[Workload] = [
     durable.key_values,
     durable.timers,
 ]
-# Each broker's setup, and its workloads with a factor for their counts.
-PLAN: list[tuple[Setup, list[tuple[list[Workload], float]]]] = [
-    (Setup(shards=1), [(IN_MEMORY, 0.8)]),
-    (Setup(shards=3), [(IN_MEMORY, 0.5)]),
-    (Setup(shards=2, io="epoll", has_tokens=True), [(IN_MEMORY, 0.25)]),
-    (Setup(shards=1, io="epoll", has_tls=True), [(IN_MEMORY, 0.1)]),
-    (Setup(shards=2, has_tls=True, has_tokens=True), [(IN_MEMORY, 0.15)]),
-    (Setup(shards=1, spin_us=200), [(IN_MEMORY, 0.05)]),
-    (Setup(shards=2, is_durable=True), [([durable.wait_for_database, *DURABLE], 1), (IN_MEMORY, 0.05)]),
+# Each setup has a factor for the counts of the workloads in memory.
+SETUPS = [
+    (Setup(shards=1), 0.8),
+    (Setup(shards=3), 0.5),
+    (Setup(shards=2, io="epoll", has_tokens=True), 0.25),
+    (Setup(shards=1, io="epoll", has_tls=True), 0.1),
+    (Setup(shards=2, has_tls=True, has_tokens=True), 0.15),
+    (Setup(shards=1, spin_us=200), 0.05),
 ]
+CLUSTER_FORMED = "all members have adopted the placement members=2"
 
 
-def train(program: Path, scale: float) -> None:
-    random = Random(0)
-    payloads = Payloads(random, int(4000 * min(scale, 1)) + 1)
-    for number, (setup, groups) in enumerate(PLAN, 1):
-        print(f"broker {number} of {len(PLAN)}: {setup}", end="", flush=True)
-        started_s = time.monotonic()
-        with running(program, setup) as broker:
-            run = Run(broker, random, payloads, scale)
-            for workloads, factor in groups:
-                run.scale = scale * factor
-                for workload in workloads:
-                    with run.connections:
-                        workload(run)
-            has_fallen_back = setup.io == "auto" and "io_uring is unavailable" in broker.log.read_text()
-        note = "; io_uring is unavailable, so its code is not trained" if has_fallen_back else ""
-        print(f" ({time.monotonic() - started_s:.1f} s){note}", flush=True)
+class Training:
+    def __init__(self, program: Path, scale: float) -> None:
+        self._program = program
+        self._scale = scale
+        self._random = Random(0)
+        self._payloads = Payloads(self._random, int(4000 * min(scale, 1)) + 1)
+        self._serial = count()
+        self._started_s = time.monotonic()
+
+    def _run(self, name: str, broker: Broker, workloads: list[Workload], factor: float) -> None:
+        print(f"{time.monotonic() - self._started_s:3.0f} s: {name}", flush=True)
+        run = Run(broker, self._random, self._payloads, self._scale * factor, self._serial)
+        for workload in workloads:
+            with run.connections:
+                workload(run)
+
+    def train_in_memory(self) -> None:
+        for setup, factor in SETUPS:
+            with running(self._program, setup) as broker:
+                self._run(str(setup), broker, IN_MEMORY, factor)
+                if "io_uring is unavailable" in broker.log():
+                    print("       io_uring is unavailable, so its code is not trained", flush=True)
+
+    def train_with_database(self) -> None:
+        setup = Setup(shards=2, is_durable=True)
+        with running(self._program, setup) as first:
+            self._run("durable queues and state", first, [durable.wait_for_database, *DURABLE], 1)
+            with running(self._program, replace(setup, database_url=first.database_url())) as second:
+                wait_until("the cluster", lambda: all(CLUSTER_FORMED in each.log() for each in (first, second)))
+                # The first broker still leads the log, and owns about half of the ephemeral queues.
+                self._run("through a second broker", second, [durable.wait_for_database, *DURABLE, *IN_MEMORY], 0.1)
 
 
 def main() -> None:
@@ -82,10 +99,12 @@ def main() -> None:
         parser.error("the broker must be a file, and --scale must be positive")
     # Exit through the code that stops the broker.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    training = Training(options.broker.resolve(), options.scale)
     try:
-        train(options.broker.resolve(), options.scale)
+        training.train_in_memory()
+        training.train_with_database()
     except TrainingError as error:
-        sys.exit(f"\nthe training failed: {error}")
+        sys.exit(f"the training failed: {error}")
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import islice
 from random import Random
 
 from broker import Broker, TrainingError
@@ -21,12 +21,16 @@ class Run:
     random: Random
     payloads: Payloads
     scale: float
+    serial: Iterator[int]
     # Closes the connections after each workload.
     connections: ExitStack = field(default_factory=ExitStack)
-    serial: Iterator[int] = field(default_factory=count)
 
     def times(self, repeats: int) -> range:
         return range(math.ceil(repeats * self.scale))
+
+    def connection_count(self, number: int) -> int:
+        """With tiny counts, the handshakes would take most of the time."""
+        return number if self.scale >= 0.01 else min(number, 2)
 
     def name(self) -> str:
         """Returns a new name for a queue, partition, group or key. Most are short, and some have a UUID's length."""
@@ -35,7 +39,8 @@ class Run:
 
     def clients(self, number: int) -> list[Http]:
         """Opens connections with different headers."""
-        return [self.connections.enter_context(closing(Http(self.broker, next(self.serial)))) for _ in range(number)]
+        kinds = islice(self.serial, self.connection_count(number))
+        return [self.connections.enter_context(closing(Http(self.broker, kind))) for kind in kinds]
 
     def session(self) -> Session:
         return self.connections.enter_context(closing(Session(self.broker)))

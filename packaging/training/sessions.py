@@ -31,7 +31,7 @@ def calls_in_batches(run: Run, repeats: int, batch_max: int) -> None:
         frames = [Frame(CALL, flags, number, 0, timeout_ms, service, headers, each) for number, each in payloads]
         return encode_frames(frames), len(frames)
 
-    services, workers = zip(*(new_worker(run) for _ in range(4)))
+    services, workers = zip(*(new_worker(run) for _ in range(run.connection_count(4))))
     callers = [run.session() for _ in services]
     variants = [[batch(service) for _ in run.times(20)] for service in services]
     for _ in run.times(repeats):
@@ -111,7 +111,7 @@ def topics(run: Run) -> None:
 
 def publish(run: Run, subscriber_count: int, repeats: int) -> None:
     topic, publisher = run.name(), run.session()
-    subscribers = [run.session() for _ in range(subscriber_count)]
+    subscribers = [run.session() for _ in range(run.connection_count(subscriber_count))]
     for subscriber in subscribers:
         subscriber.control("subscribe", queue=topic, credit=500)
     used_credit = 0

@@ -18,7 +18,7 @@ from statistics import median
 from subprocess import check_output, run
 
 import report
-from report import PARTS, ROOT, UNRELEASED, describe_ratio, number
+from report import PARTS, ROOT, UNRELEASED, build_label, describe_ratio, number
 from systems import (
     BULLMQ,
     PYTHON_SDK,
@@ -31,6 +31,7 @@ from systems import (
     Redis,
     RunError,
     build,
+    build_tuned,
     create_certificate,
     find_nginx,
     find_redis,
@@ -72,7 +73,16 @@ def summarize_ratios(ours, theirs):
     return [median(ratios), min(ratios), max(ratios)]
 
 
-def measure_part(options, part, systems, baseline):
+def of_other_builds(workload, other_builds):
+    """Returns the systems of each build by label. A build also has its own copy of a peer that is queen itself."""
+    compared = {}
+    for name, systems in other_builds.items():
+        compared[build_label(name)] = systems[workload.queen]
+        compared |= {build_label(name, peer): systems[key] for peer, key in workload.peers.items() if key in systems}
+    return compared
+
+
+def measure_part(options, part, systems, baseline, other_builds):
     rows = []
     for workload in options.workloads[part]:
         print(workload.name, flush=True)
@@ -81,7 +91,9 @@ def measure_part(options, part, systems, baseline):
             if name in systems:
                 compared[label] = systems[name]
             else:
-                print(f"  skipping {label}, which this version of the server lacks")
+                print(f"  skipping {label}, which this host or version of the server lacks")
+        if part == "replay":
+            compared |= of_other_builds(workload, other_builds)
         if baseline:
             compared[BASELINE] = baseline[workload.queen]
         rows += compare(options, workload, compared)
@@ -116,6 +128,9 @@ def describe_part(options, part, systems):
     if part in ("clients", "bullmq"):
         node = version_number("node", "--version")
         conditions["runtimes"] = f"Python {platform.python_version()}, Node.js {node}"
+    if part == "replay":
+        conditions["servers"] = f"{systems['redis'].version()} and {systems['nats'].version()}"
+        conditions["avx512"] = "has" if " avx512f" in Path("/proc/cpuinfo").read_text() else "lacks"
     if part == "grpc":
         conditions["tonic"] = TONIC
     if part == "jobs":
@@ -151,8 +166,10 @@ def describe_setup(options, systems):
         "profile": options.broker.parent.name,
         "machine": f"{kind} with {os.cpu_count()} CPUs ({model[1] if model else platform.machine()})",
     }
-    # The pages must not name the version of a server that was not measured. That of BullMQ is in its caption.
-    peers = [systems.get(name) for part in options.workloads.values() for each in part for name in each.peers.values()]
+    # The pages must not name the version of a server that was not measured. Those of BullMQ and of the part
+    # `replay` are in their captions.
+    workloads = [each for part, own in options.workloads.items() if part != "replay" for each in own]
+    peers = [systems.get(name) for each in workloads for name in each.peers.values()]
     for name, kind in {"nats": Nats, "redis": Redis}.items():
         if any(type(peer) is kind for peer in peers):
             setup[name] = systems[name].version()
@@ -173,6 +190,12 @@ def parse_options():
     def path(text):
         return Path(text).resolve()
 
+    def named_executable(text):
+        name, _, program = text.partition("=")
+        if not (re.fullmatch(r"[\w .+-]+", name) and path(program).is_file()):
+            raise argparse.ArgumentTypeError("expected a name and an executable, such as plain=target/release/queen")
+        return name, path(program)
+
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
     add("--parts", nargs="+", choices=PARTS, default=PARTS)
@@ -183,6 +206,14 @@ def parse_options():
     add("--baseline", type=path, help="another checkout to measure; overwrites its bench/compare/clients")
     for name in ("broker", "rust-clients", "baseline-broker", "baseline-rust-clients"):
         add(f"--{name}", type=path, help="default: build it")
+    add(
+        "--other-broker",
+        type=named_executable,
+        action="append",
+        default=[],
+        metavar="NAME=PATH",
+        help="another executable for the part `replay`; repeatable; default: the plain build, if the tuned one is built",
+    )
     add("--nats-server", default="nats-server", type=shutil.which)
     add("--redis-server", type=os.path.abspath, help="Redis or Valkey")
     add("--nginx", type=os.path.abspath)
@@ -208,12 +239,23 @@ def parse_options():
     return options
 
 
+def build_brokers(options):
+    """Published results are those of the tuned build. Other runs use the plain one, as a baseline does."""
+    if options.broker:
+        return
+    if options.out != ROOT or options.baseline:
+        options.broker = build(ROOT, TARGET, "queen", "--locked")
+        return
+    options.broker = build_tuned()
+    if "replay" in options.workloads and not options.other_broker:
+        options.other_broker = [("plain", build(ROOT, TARGET, "queen", "--locked"))]
+
+
 def prepare_systems(options):
     """Returns this checkout's systems and the peers, and the systems of the baseline, each by name."""
     languages = {workload.language for workloads in options.workloads.values() for workload in workloads}
     if "bullmq" in options.workloads:
         languages.add("JavaScript")
-    options.broker = options.broker or build(ROOT, TARGET, "queen", "--locked")
     clients = prepare_clients(ROOT, languages, options.rust_clients, options.tiny)
     systems = queen_systems(options.broker, clients, options.data_dir)
     systems |= peer_systems(options.nats_server, options.redis_server or find_redis(), clients, options.data_dir)
@@ -238,7 +280,10 @@ def main():
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    build_brokers(options)
     systems, baseline = prepare_systems(options)
+    clients = systems["queen"].clients
+    other_builds = {name: queen_systems(program, clients, options.data_dir) for name, program in options.other_broker}
     if options.prepare:
         return
     setup = describe_setup(options, systems)
@@ -249,12 +294,14 @@ def main():
     for part in options.workloads:
         print(f"==> {time.monotonic() - started_s:.0f} s: {part}", flush=True)
         try:
-            rows = measure_part(options, part, systems, baseline)
+            rows = measure_part(options, part, systems, baseline, other_builds)
         except RunError as error:
             # The other parts are saved, so only this one has to be repeated.
             print(error, file=sys.stderr)
             failed.append(part)
             continue
+        if part == "replay":
+            print(*report.replay_tables(rows), sep="\n\n", flush=True)
         if path:
             results["parts"][part] = describe_part(options, part, systems) | {"rows": rows}
             save(path, results)

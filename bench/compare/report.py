@@ -13,8 +13,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PARTS = (
-    "load isolation clients payloads tls polling relay grpc topics queues cycles http scaling durable jobs bullmq"
-    " memory"
+    "load isolation clients payloads tls polling relay grpc topics queues cycles http replay scaling durable jobs"
+    " bullmq memory"
 ).split()
 # Follows the version of a build that has changes since that release.
 UNRELEASED = "+dev"
@@ -49,6 +49,8 @@ MEASURES = {
     "server CPU per push, us": "Server CPU per push",
     "server CPU per request, us": "Server CPU per request",
 }
+SERVER_BUSY = "server busy, %"
+GENERATOR_BUSY = "generator busy, %"
 BYTES_PER_UNIT = {"bytes": 1, "RSS, KiB": 2**10, "RSS, MiB": 2**20}
 # The name of each row in the README's chart, and patterns for its workload, metric and peer. Of several peers, it
 # shows the best.
@@ -132,8 +134,10 @@ def verdict(row):
 
 
 def title(row):
-    mark = " †" if row["is_older"] else ""
-    return row["workload"][0].upper() + row["workload"][1:] + mark
+    mark = " †" if row.get("is_older") else ""
+    # The names of clients keep their case.
+    name = row["workload"]
+    return (name if re.match(r"\w+: ", name) else name[0].upper() + name[1:]) + mark
 
 
 def group(rows, *fields):
@@ -241,6 +245,55 @@ def reference_table(rows):
                 name = title(row) if row is workload[0] else ""
                 lines.append([name, MEASURES[row["metric"]] if row is peers[0] else "", *pair(row, row["peer"])])
     return markdown(["Workload", "Measure", "queen", "Compared with", "Ratio"], lines, 2)
+
+
+def build_label(name, peer=None):
+    """The label of another executable of queen, or of its copy of a peer."""
+    return f"queen, {name}" + (f": {peer}" if peer else "")
+
+
+def in_same_run(row, rows, metric, peer):
+    """Returns another result of the workload and run of `row`, or None."""
+    for other in rows:
+        if (other["workload"], other["metric"], other["peer"]) == (row["workload"], metric, peer):
+            return other["by_run"].get(row["run"]) if "by_run" in other else other
+    return None
+
+
+def peers_table(rates, rows):
+    lines = []
+    for peers in group([row for row in rates if not row["peer"].startswith(build_label(""))], "workload"):
+        for row in peers:
+            shares = [in_same_run(row, rows, metric, row["peer"]) for metric in (SERVER_BUSY, GENERATOR_BUSY)]
+            busy = [" / ".join(f"{share[side]:.0f}%" for share in shares) for side in ("queen", "other")]
+            lines.append([title(row) if row is peers[0] else "", *pair(row, row["peer"]), *busy])
+    return markdown(["Workload", "queen", "Compared with", "Ratio", "Busy, queen", "Busy, other"], lines, 1)
+
+
+def builds_table(rates):
+    """Has queen's ratio to each other build, and that build's ratio to the workload's first peer."""
+    matches = (re.fullmatch(build_label("([^:]+)"), row["peer"]) for row in rates)
+    names = list(dict.fromkeys(match[1] for match in matches if match))
+    lines = []
+    for own in group(rates, "workload"):
+        peer = own[0]["peer"]
+        cells = [title(own[0]), peer]
+        for name in names:
+            row = next((row for row in own if row["peer"] == build_label(name)), None)
+            if not row:
+                cells += ["–", "–"]
+                continue
+            theirs = in_same_run(row, own, row["metric"], build_label(name, peer))
+            theirs = theirs or in_same_run(row, own, row["metric"], peer)
+            cells += [describe_ratio(row), format_ratio(row["other"] / theirs["other"])]
+        lines.append(cells)
+    header = [column for name in names for column in (f"queen ÷ {name}", f"{name} ÷ peer")]
+    return markdown(["Workload", "Peer", *header], lines, 2) if names else "No other build was measured."
+
+
+def replay_tables(rows):
+    rates = select(rows, metric="/s$")
+    return peers_table(rates, rows), builds_table(rates)
 
 
 def readme_rows(rows):
@@ -452,6 +505,11 @@ def benchmark_sections(parts, rows, versions):
         elif part == "http":
             caption = f"{describe_rounds(results)} The other server is {results['nginx']}."
             sections[part] = [caption, reference_table(results["rows"])]
+        elif part == "replay":
+            caption = f"The servers are {results['servers']}, and the processor {results['avx512']} AVX-512."
+            peers, builds = replay_tables(results["rows"])
+            sections[part] = [f"{describe_rounds(results)} {caption}", peers]
+            sections["builds"] = [builds]
         elif part == "scaling":
             sections[part] = [describe_rounds(results), reference_table(results["rows"])]
         elif timed := [row for row in results["rows"] if row["metric"] in MEASURES]:
@@ -547,7 +605,8 @@ def generate(out):
     if out == ROOT and (missing := [part for part in PARTS if part not in parts]):
         raise SystemExit(f"the pages need all parts; run bench/compare/run.sh --parts {' '.join(missing)}")
     setup = merge(run["setup"] for run in runs)
-    rows = [row for results in parts.values() for row in results["rows"]]
+    # The README and the charts select by name, and the part `replay` has similar names and other builds as peers.
+    rows = [row for part, results in parts.items() if part != "replay" for row in results["rows"]]
     write(out / "docs/charts/uneven-handlers.svg", uneven_chart(select(rows, "uneven handlers, defaults"), setup))
     write(out / "docs/charts/clients.svg", clients_chart(rows, setup))
     peers = " and ".join(setup[key] for key in ("nats", "redis") if key in setup) or "the references"

@@ -12,12 +12,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from http.client import HTTPConnection
 from pathlib import Path
-from subprocess import DEVNULL, Popen, TimeoutExpired, check_call, check_output, run
+from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired, check_call, check_output, run
 from urllib.parse import quote
 
 from report import ROOT
 
 CLIENTS = ROOT / "bench/compare/clients"
+GENERATOR = ROOT / "bench/compare/generator"
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 HOST = "127.0.0.1"
 # For the environment of clients, so that no proxy is measured. Builds and installations may need the proxy.
@@ -63,6 +64,11 @@ def build(workspace, target, binary, *flags, profile="release"):
     """The default profile is that of run.sh."""
     check_call(["cargo", "build", "--profile", profile, "--bin", binary, "--target-dir", target, *flags], cwd=workspace)
     return target / ("debug" if profile == "dev" else profile) / binary
+
+
+def build_tuned():
+    built = run(["bash", ROOT / "packaging/build.sh"], stdout=PIPE, text=True)
+    return Path(built.stdout.strip()) if built.returncode == 0 else sys.exit("the tuned build failed")
 
 
 def find_redis():
@@ -135,6 +141,8 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
         profile = "dev" if is_tiny else "release"
         target = (TARGET if is_own else checkout / "target") / "bench-clients"
         commands["Rust"] = [rust_clients or build(directory, target, "queen-rpc-bench", *flags, profile=profile)]
+    if "generator" in languages:
+        commands["generator"] = [build(GENERATOR, TARGET / "bench-generator", "queen-generator", "--locked")]
     if "Python" in languages:
         venv = directory / ".venv"
         library = checkout / "clients/python"
@@ -295,6 +303,13 @@ class Brokers:
 
         with ExitStack() as stack:
             yield [stack.enter_context(start_broker(cpus)) for cpus in self.cpu_lists]
+
+
+@dataclass
+class TwoShards(Brokers):
+    """For loads whose queues are all on the shard of their connection, or all on the other."""
+
+    crosses: bool
 
 
 @dataclass
@@ -463,6 +478,20 @@ class Reference:
         return listening(self.scheme, port, [self.cpu], [*self.clients["Rust"], json.dumps(job)], {})
 
 
+@dataclass
+class FixedResponse:
+    """Sends the response of a push for every `request_bytes` that it receives."""
+
+    clients: dict
+
+    def is_supported(self):
+        return check_output([*self.clients["generator"], "has-io-uring"], text=True) == "true\n"
+
+    def start(self, request_bytes):
+        port = free_port()
+        return listening("http", port, CPUS[:1], [*self.clients["generator"], "fixed", port, request_bytes], {})
+
+
 def queen_systems(broker, clients, data_dir):
     tls = {"QUEEN_TLS_CERT": str(TLS / "cert.pem"), "QUEEN_TLS_KEY": str(TLS / "key.pem")}
     limits = ("MAX_BYTES", "QUEUE_MAX_BYTES", "QUEUE_MAX_LENGTH")
@@ -483,6 +512,8 @@ def queen_systems(broker, clients, data_dir):
         "queen-large": Queen(broker, clients, {f"QUEEN_EPHEMERAL_{limit}": str(1 << 31) for limit in limits}),
         "queen-sharded": Brokers(broker, clients, [SCALING_CPUS]),
         "separate-brokers": Brokers(broker, clients, [[cpu] for cpu in SCALING_CPUS]),
+        "queen-crossing": TwoShards(broker, clients, [CPUS], crosses=True),
+        "queen-local": TwoShards(broker, clients, [CPUS], crosses=False),
         "queen-durable": DurableQueen(broker, clients, data_dir),
         "queen-jobs": with_worker("library"),
         "sdk-defaults": with_worker("sdk-defaults"),
@@ -493,7 +524,7 @@ def queen_systems(broker, clients, data_dir):
 
 
 def peer_systems(nats_server, redis_server, clients, data_dir):
-    """Leaves out JetStream with fsync before NATS 2.10."""
+    """Leaves out JetStream with fsync before NATS 2.10, and the fixed response without io_uring."""
     nats = Nats(nats_server, clients, data_dir)
     in_memory = replace(nats, scheme="jetstream-memory", configuration='jetstream { store_dir: "DIRECTORY" }')
     in_files = replace(in_memory, scheme="jetstream-file", cpus=tuple(ALL_CPUS))
@@ -519,4 +550,6 @@ def peer_systems(nats_server, redis_server, clients, data_dir):
         "grpc-one-core": Reference(clients, "grpc", "grpc", CPUS[-1]),
         "grpc-two-cores": Reference(clients, "grpc", "grpc"),
     }
+    if "generator" in clients and FixedResponse(clients).is_supported():
+        systems["fixed-response"] = FixedResponse(clients)
     return systems | ({"jetstream-fsync": with_fsync} if with_fsync.is_supported() else {})

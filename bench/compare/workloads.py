@@ -14,11 +14,14 @@ import re
 import signal
 import time
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from subprocess import PIPE
 from typing import Callable
 
 import scaling
+from replay_loads import Calls, Crossings, Cycles, Pushes, large_records
+from replay_requests import random_json, varied_records
+from report import GENERATOR_BUSY, SERVER_BUSY
 from systems import ALL_CPUS, CLIENTS, CPUS, NATS_LIBRARIES, NO_PROXY, SCALING_CPUS, TLS, RunError, process
 
 PERCENTILES = (50, 90, 99)
@@ -399,7 +402,47 @@ BACKLOG_WORKERS = {
     "Python asyncio": ("Python", "queen-backlog"),
     "Python `SyncClient`": ("Python", "queen-backlog-threads"),
 }
+
+
 # Each part has one table on the benchmarks page.
+def replayed(name, load, peers, rate=MESSAGES, queen="queen-no-spin"):
+    """Busy polling is off, because it would count as work."""
+    metrics = [rate, SERVER_BUSY, GENERATOR_BUSY]
+    return Workload(name, lambda run: dict(zip(metrics, load(run))), metrics, peers, queen, language="generator")
+
+
+def replayed_crossings():
+    loads = {
+        "16 pipelined pushes that cross shards": Crossings(32, pipeline=16),
+        "batches of 100 that cross shards": Crossings(8, batch=100),
+        "single pushes that cross shards": Crossings(32),
+    }
+    peers = {"Own shard": "queen-local"}
+    return [replayed(name, load, peers, queen="queen-crossing") for name, load in loads.items() if len(CPUS) == 2]
+
+
+def replayed_clients():
+    lists, streams = {"Valkey list": "redis"}, {"Valkey stream": "redis"}
+    workloads = []
+    for name, pipeline in {"16 pipelined pushes": 16, "single pushes": 1}.items():
+        for client in ("fetch", "k6", "httpx"):
+            workloads.append(replayed(f"{client}: {name}", Pushes(pipeline, client), LIST_AND_LIMIT))
+        load = Pushes(pipeline, "fetch", random_json, queues=64)
+        workloads.append(replayed(f"fetch: {name}, random JSON, 64 queues", load, lists))
+    batches = Cycles(8, 100, random_json, "fetch", queues=32)
+    acked = Cycles(64, 1, random_json, "fetch", queues=64, has_acks=True)
+    return [
+        *workloads,
+        replayed("fetch: push and pop, batches of 100, random JSON, 32 queues", batches, lists),
+        replayed(
+            "fetch: push, pop and ack, batches of 100, random JSON, 32 queues", replace(batches, has_acks=True), streams
+        ),
+        replayed("fetch: push, pop and ack, random JSON, 64 queues", acked, streams),
+    ]
+
+
+LIST_AND_LIMIT = {"Valkey list": "redis", "Fixed response": "fixed-response"}
+
 WORKLOADS = {
     "load": [
         calls(
@@ -507,6 +550,18 @@ WORKLOADS = {
     ],
     "http": [
         Workload("pushes by wrk, 64 connections", wrk_pushes, [REQUESTS], {"nginx": "nginx"}, language="Lua"),
+    ],
+    "replay": [
+        replayed(
+            "push and pop, batches of 100, varied records", Cycles(8, 100, varied_records), {"Valkey list": "redis"}
+        ),
+        replayed("16 pipelined pushes", Pushes(pipeline=16), LIST_AND_LIMIT),
+        replayed("push and pop of 4 KiB", Cycles(64, 1, large_records), {"Valkey list": "redis"}),
+        replayed("single pushes", Pushes(), LIST_AND_LIMIT),
+        replayed("512 calls in flight", Calls(512), {"NATS": "nats"}, RATE),
+        replayed("64 calls in flight", Calls(64), {"NATS": "nats"}, RATE),
+        *replayed_crossings(),
+        *replayed_clients(),
     ],
     "scaling": [
         sharded("own shard", scaling.own_shard),

@@ -1,0 +1,238 @@
+"""The loads of the part `replay`. Each measures one round of one system."""
+
+import json
+import re
+import socket
+import struct
+import time
+import typing
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from http.client import HTTPConnection
+from itertools import count, cycle, islice
+from random import Random
+
+from replay import Plan, Protocol, Result, Step, connect, replay
+from replay_requests import API, GROUP, Http, Lists, Payload, Streams, command, payloads, records
+from scaling import owner
+from systems import CPUS, HOST, FixedResponse, RunError, Server
+
+# The messages of a load before it repeats. With many more, the generator would wait for memory.
+MESSAGES = 4096
+PUSHES_PER_TRIM = 256
+TIMEOUT_S = 60
+
+
+class Round(typing.Protocol):
+    """The fields of `workloads.Round` that are used here."""
+
+    system: typing.Any
+    duration_s: float
+
+
+def small_records(_random: Random) -> bytes:
+    return records()
+
+
+def large_records(_random: Random) -> bytes:
+    return records(53)
+
+
+def queue_names(queues: int) -> list[str]:
+    return ["jobs"] if queues == 1 else [f"jobs-{number}" for number in range(queues)]
+
+
+def run_plans(run: Round, server: Server, *plans: Plan) -> Result:
+    return replay(run.system.clients["generator"], server, plans, run.duration_s)
+
+
+def send_until(connection: socket.socket, request: bytes, expected: bytes) -> None:
+    connection.sendall(request)
+    connection.settimeout(TIMEOUT_S)
+    response = b""
+    with suppress(TimeoutError):
+        while expected not in response and (received := connection.recv(4096)):
+            response += received
+    if expected not in response:
+        raise RunError(f"expected {expected!r}, but received {response!r}")
+    # The generator needs a blocking socket.
+    connection.settimeout(None)
+
+
+@dataclass
+class Pushes:
+    """64 connections push single messages, to queues that keep only the newest."""
+
+    pipeline: int = 1
+    headers: str = "minimal"
+    payload: Payload = small_records
+    queues: int = 1
+
+    def __call__(self, run: Round) -> Result:
+        system = run.system
+        http, queues = Http(self.headers), queue_names(self.queues)
+        length = 1000 if self.queues == 1 else 100
+        is_fixed = isinstance(system, FixedResponse)
+        with system.start(len(http.push(queues[0], [records()]).request)) if is_fixed else system.start() as server:
+            encoder = Lists() if server.scheme == "redis" else http
+            plan = Plan(encoder.protocol)
+            steps = self._steps(encoder, queues)
+            if isinstance(encoder, Lists):
+                add_trims(steps[:: PUSHES_PER_TRIM // self.pipeline], queues, length)
+            elif not is_fixed:
+                for queue in queues:
+                    server.declare_drop_oldest(queue, length)
+            plan.add([[step] for step in steps], [connect(server) for _ in range(64)])
+            return run_plans(run, server, plan)
+
+    def _steps(self, encoder: Http | Lists, queues: list[str]) -> list[Step]:
+        random = Random(2)
+        messages = payloads(self.payload, PUSHES_PER_TRIM if self.payload is small_records else MESSAGES)
+        pushes = [encoder.push(random.choice(queues), [payload]).request for payload in messages]
+        writes = (b"".join(pushes[start : start + self.pipeline]) for start in range(0, len(pushes), self.pipeline))
+        return [Step(write, responses=self.pipeline, operations=self.pipeline) for write in writes]
+
+
+def add_trims(steps: list[Step], queues: list[str], length: int) -> None:
+    """Adds at least one `LTRIM` to each step, and at least one for each list."""
+    for step, queue in islice(zip(cycle(steps), cycle(queues)), max(len(steps), len(queues))):
+        step.request += command("LTRIM", queue, -length, -1)
+        step.responses += 1
+
+
+@dataclass
+class Cycles:
+    """Each connection pushes a batch, pops as many messages, and acks them if it has acks."""
+
+    connections: int
+    batch: int
+    payload: Payload
+    headers: str = "minimal"
+    queues: int = 1
+    has_acks: bool = False
+
+    def __call__(self, run: Round) -> Result:
+        queues = queue_names(self.queues)
+        messages = payloads(self.payload, self.batch if self.payload is large_records else MESSAGES)
+        bytes_min = min(map(len, messages))
+        with run.system.start() as server:
+            encoder: Http | Lists | Streams = Http(self.headers, self.has_acks)
+            if server.scheme == "redis":
+                encoder = Streams() if self.has_acks else Lists()
+            sockets = [connect(server) for _ in range(self.connections)]
+            if isinstance(encoder, Streams):
+                for queue in queues:
+                    send_until(sockets[0], command("XGROUP", "CREATE", queue, GROUP, "$", "MKSTREAM"), b"+OK\r\n")
+            batches = zip(*[iter(messages)] * self.batch)
+            cycles = [
+                [encoder.push(queue, batch), *encoder.consume(queue, self.batch, bytes_min)]
+                for batch, queue in zip(batches, cycle(queues))
+            ]
+            plan = Plan(encoder.protocol)
+            plan.add(cycles, sockets)
+            return run_plans(run, server, plan)
+
+
+def websocket_message(opcode: int, body: bytes) -> bytes:
+    """The mask is zero."""
+    if len(body) < 126:
+        return struct.pack("!BB4x", opcode, 0x80 | len(body)) + body
+    if len(body) < 1 << 16:
+        return struct.pack("!BBH4x", opcode, 0xFE, len(body)) + body
+    return struct.pack("!BBQ4x", opcode, 0xFF, len(body)) + body
+
+
+def open_session(server: Server, *operations: dict[str, object]) -> socket.socket:
+    connection = connect(server)
+    headers = "host: localhost\r\nconnection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13"
+    handshake = f"GET {API}/session HTTP/1.1\r\n{headers}\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+    send_until(connection, handshake.encode(), b"\r\n\r\n")
+    for operation in ({"op": "connect", "id": 0, "version": 2}, *operations):
+        send_until(connection, websocket_message(0x81, json.dumps([operation]).encode()), b'"status":200')
+    return connection
+
+
+def subscribe(server: Server, subject: str) -> socket.socket:
+    connection = connect(server)
+    send_until(connection, f'CONNECT {{"verbose":false}}\r\nSUB {subject} 1\r\nPING\r\n'.encode(), b"PONG\r\n")
+    return connection
+
+
+@dataclass
+class Calls:
+    """One connection keeps calls in flight, and another echoes them. generator/calls.rs continues after the first."""
+
+    in_flight: int
+
+    def __call__(self, run: Round) -> Result:
+        payload = records()
+        with run.system.start() as server:
+            if server.scheme == "nats":
+                plan, inbox = Plan(Protocol.NATS_CALLS), "_INBOX." + 22 * "a"
+                worker, caller = subscribe(server, "echo workers"), subscribe(server, f"{inbox}.*")
+                calls = self.in_flight * (b"PUB echo %s.a %d\r\n%s\r\n" % (inbox.encode(), len(payload), payload))
+            else:
+                plan = Plan(Protocol.SESSION_CALLS)
+                worker = open_session(server, {"op": "serve", "id": 1, "queue": "echo", "slots": self.in_flight})
+                caller = open_session(server)
+                # See docs/reference/sessions.md.
+                headers = (struct.pack("<BBH5I", 1, 1, 4, n, 0, 60_000, 0, len(payload)) for n in range(self.in_flight))
+                calls = websocket_message(0x82, b"".join(header + b"echo" + payload for header in headers))
+            plan.add([[Step(b"")], [Step(calls)]], [worker, caller])
+            return run_plans(run, server, plan)
+
+
+def connect_to_shards(server: Server, per_shard: int) -> list[list[socket.socket]]:
+    """Returns connections by shard. The broker chooses the shard, and only its gauge shows which."""
+    with closing(HTTPConnection(HOST, server.port, timeout=TIMEOUT_S)) as monitor:
+
+        def wait_for_counts(total: int) -> list[float]:
+            deadline_s = time.monotonic() + TIMEOUT_S
+            while time.monotonic() < deadline_s:
+                monitor.request("GET", "/metrics/prometheus")
+                gauges = re.findall(rb"^queen_core_connections\S* (\S+)", monitor.getresponse().read(), re.M)
+                if sum(counts := list(map(float, gauges))) == total:
+                    return counts
+            raise RunError(f"the broker does not report {total} connections")
+
+        counts = wait_for_counts(1)
+        by_shard: list[list[socket.socket]] = [[] for _ in counts]
+        for total in range(2, 2 + per_shard * len(counts)):
+            connection = connect(server)
+            before, counts = counts, wait_for_counts(total)
+            by_shard[[new > old for new, old in zip(counts, before)].index(True)].append(connection)
+        return by_shard
+
+
+@dataclass
+class Crossings:
+    """Two shards have a generator each. Each connection has its own queue, on the shard that the system names."""
+
+    connections_per_shard: int
+    pipeline: int = 1
+    # Above 1, each push is followed by a pop.
+    batch: int = 1
+
+    def __call__(self, run: Round) -> Result:
+        names = (f"jobs-{number}" for number in count())
+        crosses = run.system.crosses
+        with run.system.start() as [server]:
+            plans = [Plan(Protocol.HTTP, cpu) for cpu in CPUS]
+            for shard, sockets in enumerate(connect_to_shards(server, self.connections_per_shard)):
+                for connection in sockets:
+                    queue = next(name for name in names if (owner(name, 2) != shard) == crosses)
+                    server.declare_drop_oldest(queue, 100)
+                    plans[shard].add([self._steps(queue)], [connection])
+            before = server.core_totals("requests", "hops")
+            result = run_plans(run, server, *plans)
+            requests, frames = (new - old for new, old in zip(server.core_totals("requests", "hops"), before))
+        # A frame can carry a whole pipeline.
+        if (frames > requests / 20) != crosses:
+            raise RunError(f"the queues are on the wrong shards: {requests:.0f} requests sent {frames:.0f} frames")
+        return result
+
+    def _steps(self, queue: str) -> list[Step]:
+        push = Http().push(queue, [records()] * self.batch)
+        if self.batch > 1:
+            return [push, *Http().consume(queue, self.batch, len(records()))]
+        return [Step(push.request * self.pipeline, responses=self.pipeline, operations=self.pipeline)]

@@ -99,10 +99,11 @@ impl<'a> Deserializer<'a> for &mut Reader<'a> {
         name: &'static str,
         visitor: V,
     ) -> Result<V::Value> {
-        let json = self.take_value()?;
         if name == JsonPayload::NAME {
+            let json = self.json.payload().ok_or_else(|| Error::custom("invalid or too deep"))?;
             return visitor.visit_borrowed_str(json);
         }
+        let json = self.take_value()?;
         serde_json::Deserializer::from_str(json).deserialize_newtype_struct(name, visitor)
     }
 

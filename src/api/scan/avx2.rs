@@ -58,19 +58,46 @@ fn skip_blocks(mut input: &[u8]) -> Option<&[u8]> {
             }
         };
         // A block in the middle of a string has no tokens.
-        if let Some(tokens) = lexer.tokens(Block::load(bytes), input) {
-            let scope = nesting.advance(bytes, &tokens)?;
-            let errors = tokens.errors | grammar.errors(&tokens, scope.in_object);
-            if errors & scope.in_value != 0 {
-                return None;
+        let Some(tokens) = lexer.tokens(Block::load(bytes), input) else {
+            input = input.get(BLOCK_BYTES..)?;
+            if !lexer.has_escapes {
+                input = skip_plain_blocks(input);
             }
-            scalars.check(&tokens, scope.in_value, input)?;
-            if nesting == Nesting::EMPTY {
-                return input.get(scope.in_value.trailing_ones() as usize..);
-            }
+            continue;
+        };
+        let scope = nesting.advance(bytes, &tokens)?;
+        let errors = tokens.errors | grammar.errors(&tokens, scope.in_object);
+        if errors & scope.in_value != 0 {
+            return None;
+        }
+        scalars.check(&tokens, scope.in_value, input)?;
+        if nesting == Nesting::EMPTY {
+            return input.get(scope.in_value.trailing_ones() as usize..);
         }
         input = input.get(BLOCK_BYTES..)?;
     }
+}
+
+/// Skips the blocks of a long string that have no quote, backslash or control character.
+#[inline]
+#[target_feature(enable = "avx2")]
+fn skip_plain_blocks(mut input: &[u8]) -> &[u8] {
+    let repeat = |byte: u8| _mm256_set1_epi8(byte as i8);
+    while let Some((bytes, rest)) = input.split_first_chunk() {
+        let Block(first, second) = Block::load(bytes);
+        let least = |flipped| {
+            let flip = |bytes| _mm256_xor_si256(bytes, repeat(flipped));
+            _mm256_min_epu8(flip(first), flip(second))
+        };
+        // XOR with 2 moves the quote to 0x20, next to the control characters.
+        let quotes_and_controls = _mm256_subs_epu8(least(2), repeat(0x20));
+        let zeros = _mm256_min_epu8(quotes_and_controls, least(b'\\'));
+        if _mm256_movemask_epi8(_mm256_cmpeq_epi8(zeros, repeat(0))) != 0 {
+            break;
+        }
+        input = rest;
+    }
+    input
 }
 
 /// 64 bytes in two vectors.
@@ -122,6 +149,8 @@ struct Tokens {
 struct Lexer {
     /// All ones if the block starts inside a string.
     in_string: u64,
+    /// Whether the text so far has an escape. Runs of plain blocks are then hard to predict.
+    has_escapes: bool,
     escape_carry: u64,
     scalar_carry: u64,
 }
@@ -144,6 +173,7 @@ impl Lexer {
         let backslashes_and_controls =
             block.mask(|bytes| _mm256_or_si256(is(bytes, b'\\'), is_at_most(bytes, 0x1f)));
         if (backslashes_and_controls | self.escape_carry) != 0 {
+            self.has_escapes = true;
             let backslashes = find(b'\\');
             errors = backslashes_and_controls & !backslashes;
             quotes &= !self.escaped(backslashes, input, &mut errors);
@@ -427,8 +457,8 @@ mod tests {
 
     #[test]
     fn tokens_may_span_whole_blocks() {
-        let [text, spaces, digits] = ["x", " ", "1"].map(|byte| byte.repeat(2 * BLOCK_BYTES));
-        for middle in ["", "\"", r"\", r"\\", r#"\""#, r"\u12", "\0", ".", ",", ":"] {
+        let [text, spaces, digits] = ["x", " ", "1"].map(|byte| byte.repeat(3 * BLOCK_BYTES));
+        for middle in ["", "\"", r"\", r"\\", r#"\""#, r"\u12", "\0", "\x1f", ".", ",", ":"] {
             check_at_every_offset(&format!(r#"{{"{text}{middle}{text}":1}}"#));
             check_at_every_offset(&format!(r#"{{"{text}"{spaces}{middle}{spaces}1}}"#));
             check_at_every_offset(&format!("{digits}{middle}{digits}"));

@@ -39,7 +39,7 @@ pub(crate) fn offset_checks() -> Vec<Check> {
         r#""a":[1],"b":"c"},{"next":01"#.to_owned(),
         format!("{}0{}", "[".repeat(62), "]".repeat(62)),
     ];
-    vec![Check::new(items_at_every_offset, items)]
+    vec![Check::new(items_at_every_offset, &items), Check::new(items_in_a_batch, &items)]
 }
 
 /// Puts `data` after an opening bracket, at each offset of the 64 bytes that the AVX2 scanner reads at
@@ -61,6 +61,22 @@ fn items_at_every_offset(data: &[u8]) {
                 assert_eq!(scanned, length, "after {open} and {spaces} spaces");
                 scanned
             });
+        }
+    }
+}
+
+/// Puts `data` into the second payload of a body, with each of its first 128 bytes at the end of
+/// the 1,024 that the AVX-512 scanner reads at a time. That scanner starts at the first payload.
+fn items_in_a_batch(data: &[u8]) {
+    const BETWEEN: &str = r#"},{"payload":"#;
+    let items = String::from_utf8_lossy(data);
+    for (open, close) in [('[', ']'), ('{', '}')] {
+        for before_border in 0..=items.len().min(128) {
+            let padding = 1024 - before_border - "[0]".len() - BETWEEN.len() - open.len_utf8();
+            // Short strings, because a body of long ones is left to the other scanners.
+            let first = format!("[{}{}0]", r#""a","#.repeat(padding / 4), " ".repeat(padding % 4));
+            let second = format!("{open}{items}{close}");
+            body(format!(r#"{{"items":[{{"payload":{first}{BETWEEN}{second}}}]}}"#).as_bytes());
         }
     }
 }

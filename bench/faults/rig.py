@@ -109,6 +109,8 @@ class Broker:
             "PATH": os.environ["PATH"],
             "DATABASE_URL": f"postgres://postgres@{servers}/postgres?target_session_attrs=read-write",
             "QUEEN_BIND_ADDR": self.host.address,
+            # Only this run can reach the private network.
+            "JWT_ENABLED": "off",
             "QUEEN_DATA_DIR": self.log.with_suffix(""),
             # The brokers share the CPUs of one machine.
             "QUEEN_SHARDS": "2",

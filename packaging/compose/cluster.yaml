@@ -2,10 +2,11 @@
 #
 #   POSTGRES_PASSWORD=... docker compose -f packaging/compose/cluster.yaml up --wait
 #
-# Enable authentication (docs/operations/security.md) before you publish the ports more widely.
+# To publish the ports beyond loopback, replace JWT_ENABLED with a key (docs/operations/security.md).
 name: queen-cluster
 
 x-environment: &environment
+  JWT_ENABLED: "off"
   PG_HOST: postgres
   PG_USER: queen
   PG_DATABASE: queen

@@ -2,7 +2,7 @@
 #
 #   docker compose -f packaging/compose/single.yaml up --wait
 #
-# Enable authentication (docs/operations/security.md) before you publish the port more widely.
+# To publish the port beyond loopback, replace JWT_ENABLED with a key (docs/operations/security.md).
 name: queen
 
 services:
@@ -10,6 +10,8 @@ services:
     build:
       context: ../..
       dockerfile: packaging/Dockerfile
+    environment:
+      JWT_ENABLED: "off"
     ports: ["127.0.0.1:6632:6632"]
     volumes: ["data:/var/lib/queen"]
     # The broker sizes its threads and memory budgets from these limits. To pin the threads, replace

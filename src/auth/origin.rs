@@ -3,6 +3,9 @@
 
 use queen_http::Head;
 
+/// Top-level domains that public DNS does not delegate. `svc` is that of Kubernetes services.
+const PRIVATE_DOMAINS: [&[u8]; 4] = [b"localhost", b"local", b"internal", b"svc"];
+
 /// The web origins and `Host` names that may use the broker.
 #[derive(Clone, Debug, Default)]
 pub struct OriginPolicy {
@@ -75,7 +78,7 @@ impl OriginPolicy {
 
 /// Whether a `Host` value is in `hosts` or cannot be used for DNS rebinding. Rebinding needs a name
 /// that the attacker can register, which rules out IP addresses, names without a dot and
-/// `.localhost`.
+/// [`PRIVATE_DOMAINS`].
 fn is_allowed_host(authority: &[u8], hosts: &[String]) -> bool {
     let name = authority.split(|&byte| byte == b':').next().unwrap_or_default();
     let name = name.strip_suffix(b".").unwrap_or(name);
@@ -85,7 +88,7 @@ fn is_allowed_host(authority: &[u8], hosts: &[String]) -> bool {
     // Browsers parse any name that ends in a number as an IPv4 address.
     let last_label = &name[dot + 1..];
     (!last_label.is_empty() && last_label.iter().all(u8::is_ascii_digit))
-        || last_label.eq_ignore_ascii_case(b"localhost")
+        || PRIVATE_DOMAINS.iter().any(|domain| last_label.eq_ignore_ascii_case(domain))
         || is_listed(name, hosts)
 }
 

@@ -15,8 +15,8 @@ pub const COMMON_SETTINGS: [(&str, &str); 10] = [
     ("QUEEN_DURABLE", "Set to off to run without PostgreSQL and durable queues"),
     ("QUEEN_DATA_DIR", "Directory of embedded PostgreSQL (default ./queen-data, except for root)"),
     ("DATABASE_URL", "An external PostgreSQL server to use instead; has no flag"),
-    ("JWT_ENABLED", "Set to on to require a token"),
-    ("JWT_SECRET", "The secret that signs tokens; has no flag"),
+    ("JWT_SECRET", "The secret that signs tokens; turns on authentication, and has no flag"),
+    ("JWT_ENABLED", "Set to off to listen beyond loopback without authentication"),
     ("QUEEN_TLS_CERT", "PEM file with a certificate chain; turns on TLS"),
     ("QUEEN_TLS_KEY", "PEM file with its private key"),
 ];

@@ -35,15 +35,36 @@ impl JwtConfig {
     }
 }
 
+/// The settings that turn authentication on, unless `JWT_ENABLED` is set.
+const KEY_SETTINGS: [&str; 3] = ["JWT_JWKS_URL", "JWT_PUBLIC_KEY", "JWT_SECRET"];
+
+/// Follows a startup error about the keys if `JWT_ENABLED` is not set.
+pub const IMPLICIT_JWT_HINT: &str =
+    "authentication is on because a key is set; to run without it, set JWT_ENABLED=off";
+
 impl Loader {
+    pub(super) fn has_authentication(&self, args: &JwtArgs) -> bool {
+        args.jwt_enabled.unwrap_or_else(|| KEY_SETTINGS.iter().any(|name| self.is_set(name)))
+    }
+
     /// Returns `None` if authentication is disabled or the key is missing.
     pub(super) fn jwt(&mut self, args: &JwtArgs, tenancy: bool) -> Option<JwtConfig> {
-        if !args.jwt_enabled {
+        if !self.has_authentication(args) {
             let names = group_names::<JwtArgs>();
             let unused = names.iter().map(String::as_str).filter(|&name| name != "JWT_ENABLED");
-            self.warn_ignored("JWT_ENABLED is off", &Vec::from_iter(unused));
+            self.warn_ignored("authentication is off", &Vec::from_iter(unused));
             return None;
         }
+        let errors_before = self.errors.len();
+        let config = self.enabled_jwt(args, tenancy);
+        let has_errors = self.errors.len() > errors_before || self.has_invalid::<JwtArgs>();
+        if has_errors && !self.is_set("JWT_ENABLED") {
+            self.errors.push(IMPLICIT_JWT_HINT.into());
+        }
+        config
+    }
+
+    fn enabled_jwt(&mut self, args: &JwtArgs, tenancy: bool) -> Option<JwtConfig> {
         if !tenancy {
             self.ignore_invalid("QUEEN_TENANCY_HEADER is off", &["JWT_TRUST_TENANT_HEADER"]);
         }
@@ -163,9 +184,20 @@ mod tests {
     }
 
     #[test]
-    fn disabled_by_default() {
-        assert_eq!(jwt(&[]), None);
-        let config = load(&[], &[("JWT_SECRET", "hunter2")]).unwrap();
+    fn any_key_enables_authentication() {
+        assert_eq!(jwt(&[("JWT_SECRET", " "), ("JWT_ISSUER", "us")]), None);
+        assert!(jwt(&[("JWT_SECRET", "hunter2")]).is_some());
+        assert!(jwt(&[("JWT_JWKS_URL", "https://id.example")]).is_some());
+        assert!(jwt(&[("JWT_PUBLIC_KEY", ED_KEY), ("JWT_ALGORITHM", "eddsa")]).is_some());
+        for invalid in [("JWT_ISSUER", "us"), ("JWT_ALGORITHM", "?")] {
+            let errors = errors(&[], &[("JWT_PUBLIC_KEY", ED_KEY), invalid]);
+            assert!(errors.last().unwrap().ends_with("set JWT_ENABLED=off"), "{errors:?}");
+        }
+    }
+
+    #[test]
+    fn explicit_off_overrides_a_key() {
+        let config = load(&[], &[("JWT_SECRET", "hunter2"), ("JWT_ENABLED", "off")]).unwrap();
         assert_eq!(config.jwt, None);
         assert_eq!(config.warnings.len(), 1);
         assert!(config.warnings[0].ends_with("JWT_SECRET is ignored"));

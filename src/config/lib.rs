@@ -30,7 +30,7 @@ pub use cpu_division::CpuDivision;
 pub use database::{DatabaseChoice, DurableConfig};
 pub use help::{COMMON_SETTINGS, settings_help};
 pub use host::Host;
-pub use jwt::{JwtConfig, JwtKeys};
+pub use jwt::{IMPLICIT_JWT_HINT, JwtConfig, JwtKeys};
 pub use load::ConfigError;
 pub use memory::MemoryTotal;
 pub use open_files::raise_open_files_limit;
@@ -53,6 +53,8 @@ pub struct Config {
     pub tenancy: TenancyConfig,
     /// `None` if authentication is disabled.
     pub jwt: Option<JwtConfig>,
+    /// `JWT_ENABLED`, if it is set.
+    pub jwt_switch: Option<bool>,
     pub user_limits: queen_types::UserLimits,
     pub durable: DurableConfig,
     /// A `tracing` filter directive.

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use super::parse::Loader;
 use super::pinning::{self, Pin, PinPlan};
-use super::settings::{CpuArgs, Settings};
+use super::settings::{CpuArgs, ServerArgs, Settings};
 use super::{
     Config, DatabaseChoice, EphemeralConfig, Host, IoChoice, MemoryTotal, ServerConfig, Spin,
     TenancyConfig, help,
@@ -51,6 +51,26 @@ impl Config {
         let errors = loader.into_errors();
         if errors.is_empty() { Ok(config) } else { Err(ConfigError::Invalid(errors)) }
     }
+
+    /// Call this before listening. It is not part of [`Config::load`], because commands such as
+    /// `backup` run with the broker's settings and open no port.
+    ///
+    /// # Errors
+    /// Other hosts could use the broker without a token, and the operator has not asked for that.
+    pub fn check_exposure(&self) -> Result<(), String> {
+        let address = self.server.bind_addr;
+        if address.to_canonical().is_loopback()
+            || self.jwt.is_some()
+            || self.jwt_switch == Some(false)
+        {
+            return Ok(());
+        }
+        Err(format!(
+            "QUEEN_BIND_ADDR is {address}, which needs authentication: set JWT_SECRET or another \
+             key (see docs/operations/security.md). To give full access to anyone who can reach \
+             the port, set JWT_ENABLED=off"
+        ))
+    }
 }
 
 impl Loader {
@@ -66,6 +86,7 @@ impl Loader {
                 max_tenants: settings.tenancy.kv_max_tenants as usize,
             },
             jwt: self.jwt(&settings.jwt, settings.tenancy.tenancy_header),
+            jwt_switch: settings.jwt.jwt_enabled,
             user_limits: crate::memory::user_limits(settings),
             durable,
             log_filter: settings.logging.log.clone(),
@@ -84,10 +105,7 @@ impl Loader {
         let Settings { server, cpu, .. } = settings;
         let host = &Host { usable_cpus: &cpu.pin.usable_cpus(host), ..*host };
         let plan = self.pin_plan(cpu, host, embedded, memory);
-        if !server.bind_addr.to_canonical().is_loopback() && !settings.jwt.jwt_enabled {
-            self.warnings.push(format!("QUEEN_BIND_ADDR is {} without authentication, so anyone who can reach the port has \
-                 full access; set JWT_ENABLED (see docs/operations/security.md)", server.bind_addr));
-        }
+        let has_authentication = self.has_authentication(&settings.jwt);
         if server.tls_cert.is_some() != server.tls_key.is_some() {
             self.errors.push("QUEEN_TLS_CERT and QUEEN_TLS_KEY must be set together".into());
         }
@@ -101,7 +119,7 @@ impl Loader {
             advertise_addr: server.advertise_addr.clone(),
             tls: tls.map(|(chain, key)| CertificateFiles { chain, key }),
             cors_origins: server.cors_origins.clone().unwrap_or_default(),
-            allowed_hosts: allowed_hosts(settings),
+            allowed_hosts: allowed_hosts(server, has_authentication),
             io: self.io(&cpu.io),
             shards: plan.pins.len() as u16,
             spin: self.spin(cpu, &plan, host),
@@ -229,14 +247,13 @@ impl Loader {
     }
 }
 
-/// Returns the names to accept in the `Host` header, or `None` to skip the check. The check is on
-/// by default for a loopback address without authentication, which DNS rebinding could otherwise
-/// reach. The advertised host is always included, because other brokers use it.
-fn allowed_hosts(Settings { server, jwt, .. }: &Settings) -> Option<Vec<String>> {
-    let is_unprotected = server.bind_addr.to_canonical().is_loopback() && !jwt.jwt_enabled;
-    let mut hosts = server.allowed_hosts.clone().or(is_unprotected.then(Vec::new))?;
+/// Returns the names to accept in the `Host` header, or `None` to skip the check. Without
+/// authentication, DNS rebinding reaches any address, including a port that a container publishes on
+/// loopback. The advertised host is always included, because other brokers use it.
+fn allowed_hosts(server: &ServerArgs, has_authentication: bool) -> Option<Vec<String>> {
+    let mut hosts = server.allowed_hosts.clone().or((!has_authentication).then(Vec::new))?;
     let advertised = server.advertise_addr.as_ref().and_then(|address| address.rsplit_once(':'));
-    hosts.extend(advertised.map(|(host, _)| host.to_owned()));
+    hosts.extend(advertised.map(|(host, _)| host.trim_end_matches('.').to_owned()));
     Some(hosts)
 }
 
@@ -344,17 +361,23 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn open_port_without_authentication_warns() {
-        let jwt = [("JWT_ENABLED", "on"), ("JWT_SECRET", &*"s".repeat(32))];
-        for (address, environment, warnings, checks_host) in
-            [("::1", &[][..], 0, true), ("0.0.0.0", &[], 1, false), ("0.0.0.0", &jwt, 0, false)]
-        {
+    fn public_address_needs_authentication_or_an_explicit_off() {
+        let key = [("JWT_SECRET", &*"s".repeat(32))];
+        for (address, environment, may_serve, checks_host) in [
+            ("::1", &[][..], true, true),
+            ("::ffff:127.0.0.2", &[], true, true),
+            ("::", &[], false, true),
+            ("10.0.0.1", &[("JWT_ENABLED", " "), ("JWT_SECRET", "")], false, true),
+            ("0.0.0.0", &[("JWT_ENABLED", "off")], true, true),
+            ("0.0.0.0", &key, true, false),
+        ] {
             let config = load(&["--bind-addr", address], environment).unwrap();
-            assert_eq!(
-                (config.warnings.len(), config.server.allowed_hosts.is_some()),
-                (warnings, checks_host)
-            );
+            assert!(config.warnings.is_empty(), "{:?}", config.warnings);
+            assert_eq!(config.check_exposure().is_ok(), may_serve, "{address}");
+            assert_eq!(config.server.allowed_hosts.is_some(), checks_host, "{address}");
         }
+        let server = load(&["--advertise-addr=a.example.:1"], &[]).unwrap().server;
+        assert_eq!(server.allowed_hosts.unwrap(), ["a.example"]);
         assert_eq!(
             errors(&["--cors-origins=https://a.example/", "--allowed-hosts=a.example:1"], &[])
                 .len(),

@@ -87,6 +87,12 @@ impl Loader {
         self.sources.contains_key(name)
     }
 
+    /// Whether a setting of the group has an invalid value, and has not been marked as unused.
+    pub(super) fn has_invalid<Group: Args>(&self) -> bool {
+        let names = group_names::<Group>();
+        self.invalid_values.iter().any(|(name, _)| names.contains(name))
+    }
+
     /// The setting's name as the user wrote it, for error messages.
     pub(super) fn source(&self, name: &'static str) -> &str {
         self.sources.get(name).map_or(name, String::as_str)

@@ -77,7 +77,8 @@ pub(super) struct ServerArgs {
     #[arg(long, env = "PORT", default_value = "6632")]
     #[arg(value_parser = integer(0, 65_535))]
     pub port: u64,
-    /// Address to listen on; `0.0.0.0` or `::` listens on all interfaces.
+    /// Address to listen on; `0.0.0.0` or `::` listens on all interfaces. Any but a loopback address
+    /// needs authentication, or `JWT_ENABLED=off`.
     #[arg(long, env = "QUEEN_BIND_ADDR", default_value = "127.0.0.1")]
     #[arg(value_parser = ip_address)]
     pub bind_addr: IpAddr,
@@ -98,7 +99,7 @@ pub(super) struct ServerArgs {
     #[arg(long, env = "QUEEN_CORS_ORIGINS", value_parser = origins)]
     pub cors_origins: Option<List>,
     /// Names accepted in the `Host` header, besides IP addresses and local names. If unset, the header
-    /// is checked only on a loopback address without authentication.
+    /// is checked only without authentication.
     #[arg(long, env = "QUEEN_ALLOWED_HOSTS", value_parser = host_names)]
     pub allowed_hosts: Option<List>,
     /// Memory for the broker and embedded PostgreSQL together. Defaults to the cgroup's limit. Below
@@ -404,10 +405,10 @@ pub(super) struct TenancyArgs {
 
 #[derive(Args)]
 pub(super) struct JwtArgs {
-    /// Require a bearer token, and authorize requests by its roles.
-    #[arg(long, env = "JWT_ENABLED", default_value = "off")]
-    #[arg(value_parser = switch)]
-    pub jwt_enabled: Switch,
+    /// Require a bearer token, and authorize requests by its roles. Defaults to on if `JWT_SECRET`,
+    /// `JWT_PUBLIC_KEY` or `JWT_JWKS_URL` is set.
+    #[arg(long, env = "JWT_ENABLED", value_parser = switch)]
+    pub jwt_enabled: Option<Switch>,
     /// The only accepted signature algorithm. With `JWT_JWKS_URL`, it defaults to `rs256`.
     #[arg(long, env = "JWT_ALGORITHM", default_value = "hs256")]
     #[arg(value_parser = one_of(&ALGORITHMS))]

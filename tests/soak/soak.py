@@ -41,6 +41,8 @@ RSS_RATIO_MAX = 1.04
 NEW_DESCRIPTORS_MAX = 10
 BROKER_ENV = {
     "QUEEN_DURABLE": "on",
+    # The brokers listen on loopback, or on a network that only this run can reach.
+    "JWT_ENABLED": "off",
     "QUEEN_SHARDS": "2",
     "QUEEN_PIN": "off",
     "QUEEN_SPIN_US": "0",

@@ -189,7 +189,9 @@ fn leader_is_degraded_while_no_peer_can_reach_it() {
 
 #[test]
 fn paused_pushes_are_spooled_and_replayed_through_the_leader() {
-    let pair = Pair::start_with(BrokerBuilder::any().set("QUEEN_BIND_ADDR", "0.0.0.0"));
+    let pair = Pair::start_with(
+        BrokerBuilder::any().set("QUEEN_BIND_ADDR", "0.0.0.0").set("JWT_ENABLED", "off"),
+    );
     let pause = |enabled: bool| {
         let mut client = pair.leader.plain_client();
         client.post("/api/v1/system/maintenance", &json!({"enabled": enabled})).expect(200);

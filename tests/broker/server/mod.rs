@@ -8,6 +8,7 @@ mod buffers;
 mod busy_poll;
 mod caching;
 mod cores;
+mod exposure;
 pub(crate) mod jwks;
 mod large_requests;
 mod methods;

@@ -31,7 +31,7 @@ use crate::{EngineHandle, ShardCore, Status};
 use queen_auth::{KeyStore, OriginPolicy, TokenVerifier};
 use queen_channel::{self as channel, MeshEndpoint};
 use queen_cluster::Cluster;
-use queen_config::{Config, DatabaseChoice, JwtConfig, JwtKeys};
+use queen_config::{Config, DatabaseChoice, IMPLICIT_JWT_HINT, JwtConfig, JwtKeys};
 use queen_durable::engine::Leadership;
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
@@ -51,6 +51,7 @@ use queen_types::{BufferBudget, BufferBudgets, RateLimit, ShutdownToken, limits}
 /// # Errors
 /// Fails if startup or a shard thread fails. `Fatal::exit_code` gives the process's exit code.
 pub fn serve(config: &Config) -> Result<(), Fatal> {
+    config.check_exposure().map_err(|err| Fatal::Configuration { errors: vec![err] })?;
     metrics::init_logging(&config.log_filter, config.log_json)
         .map_err(|err| Fatal::Configuration { errors: vec![err] })?;
     for warning in &config.warnings {
@@ -65,7 +66,7 @@ pub fn serve(config: &Config) -> Result<(), Fatal> {
         Some(jwt) => {
             tracing::info!(algorithm = ?jwt.tokens.algorithm, "JWT authentication enabled")
         }
-        None => tracing::info!("authentication disabled; set JWT_ENABLED to enable it"),
+        None => tracing::info!("authentication disabled; see docs/operations/security.md"),
     }
     let mut signals = StopSignals::register().map_err(os_error("installing signal handlers"))?;
     let address = SocketAddr::new(config.server.bind_addr, config.server.port);
@@ -73,7 +74,7 @@ pub fn serve(config: &Config) -> Result<(), Fatal> {
     listener::probe(address)?;
     let mut shared = Shared::new(config).map_err(os_error("creating shard notifiers"))?;
     shared.tls = tls::start(config.server.tls.clone())?;
-    shared.tokens = config.jwt.as_ref().map(token_verifier).transpose()?;
+    shared.tokens = config.jwt.as_ref().map(|jwt| token_verifier(config, jwt)).transpose()?;
     let threads = database::start(config, &mut shared)?;
     // Declared queues must exist before the listener opens.
     let ready = match &threads {
@@ -287,11 +288,16 @@ impl Shared {
     }
 }
 
-fn token_verifier(jwt: &JwtConfig) -> Result<Arc<TokenVerifier>, Fatal> {
+fn token_verifier(config: &Config, jwt: &JwtConfig) -> Result<Arc<TokenVerifier>, Fatal> {
+    let add_hint = |err: io::Error| match config.jwt_switch {
+        Some(_) => err,
+        None => io::Error::other(format!("{err}; {IMPLICIT_JWT_HINT}")),
+    };
     let keys = match jwt.keys() {
         JwtKeys::Fixed(key) => KeyStore::fixed(key),
         JwtKeys::Set { location, refresh } => {
             KeyStore::watch(move || key_set::fetch(&location), jwt.tokens.algorithm, refresh)
+                .map_err(add_hint)
                 .map_err(os_error("loading JWT_JWKS_URL"))?
         }
     };

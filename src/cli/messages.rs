@@ -138,7 +138,7 @@ impl Client {
         } else {
             message.get("data").map_or(field(message, "payload"), |data| data).get().to_owned()
         };
-        Ok(text.replace(['\n', '\r'], " "))
+        Ok(output::escape(&text))
     }
 
     fn print(&self, message: &Message) -> CliResult {

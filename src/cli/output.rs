@@ -31,7 +31,7 @@ pub(super) fn line(text: impl Display) -> CliResult {
 
 /// Prints JSON text on one line, without decoding it.
 pub(super) fn json_line(json: &RawValue) -> CliResult {
-    line(escape(&json.get().replace(['\n', '\r'], " ")))
+    line(escape(json.get()))
 }
 
 pub(super) fn json_value(value: &Value) -> CliResult {
@@ -43,11 +43,14 @@ fn affects_layout(char: char) -> bool {
     char.is_control() || matches!(char, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Escapes the characters that JSON permits in a string although they affect the layout.
-fn escape(json: &str) -> String {
+/// Puts JSON text on one line, and escapes the characters that JSON permits in a string although
+/// they affect the layout. The value stays the same.
+pub(super) fn escape(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for char in json.chars() {
-        if char > ' ' && affects_layout(char) {
+        if matches!(char, '\n' | '\r') {
+            escaped.push(' ');
+        } else if char > ' ' && affects_layout(char) {
             escaped += &format!("\\u{:04x}", u32::from(char));
         } else {
             escaped.push(char);

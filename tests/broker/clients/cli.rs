@@ -200,6 +200,31 @@ fn subscribe_leaves_the_backlog_and_no_group() {
 }
 
 #[test]
+fn printed_messages_have_no_characters_that_affect_the_layout() {
+    let database = Database::create();
+    let broker = on_database(&database).start();
+    let shell = Shell::at(&broker);
+    let raw = json!("\u{9b}\u{9d}\u{7f}\u{85}\u{2028}\u{202e}é");
+    let escaped = r#""\u009b\u009d\u007f\u0085\u2028\u202eé""#;
+    let mut tails = ["subscribe q", "tail -e q --json"].map(|it| Tail::run(&broker, it));
+    eventually("both have subscribed", || {
+        let page = broker.plain_client().get("/api/v1/ephemeral/queues/q/members").json();
+        page["members"][1].is_object()
+    });
+    shell.run(&[
+        (&format!("push q {raw}"), 0, ""),
+        ("tail q --from-start -n 1", 0, escaped),
+        ("pop q --json", 0, escaped),
+        (&format!("push -e other {raw}"), 0, ""),
+        ("pop -e other", 0, escaped),
+        (&format!("publish q {raw}"), 0, ""),
+    ]);
+    for tail in &mut tails {
+        assert!(read_line(&mut tail.0.stdout).contains(escaped));
+    }
+}
+
+#[test]
 fn tail_neither_creates_nor_consumes_an_ephemeral_queue() {
     let broker = BrokerBuilder::any().start();
     let queue = broker.queue_named("q");

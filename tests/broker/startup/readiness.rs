@@ -1,6 +1,7 @@
 //! The probes, the notifications to systemd and the startup log.
 
-use std::os::unix::net::UnixDatagram;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::Command;
 
 use crate::catalog::fixtures::{WAIT_TIMEOUT, broker_on, embedded_broker, wait_until_disconnected};
@@ -64,6 +65,17 @@ fn startup_is_reported_to_systemd_and_briefly_to_the_log() {
 
     broker.terminate();
     assert_eq!(receive(), "STOPPING=1\n");
+}
+
+#[test]
+fn readiness_is_reported_to_an_abstract_socket() {
+    let name = format!("queen-test-{}", uuid::Uuid::new_v4());
+    let systemd = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+    systemd.set_read_timeout(Some(WAIT_TIMEOUT)).expect("set timeout");
+    let _broker = BrokerBuilder::any().set("NOTIFY_SOCKET", format!("@{name}")).start();
+    let mut buffer = [0; 256];
+    uninterrupted(|| systemd.recv(&mut buffer)).expect("a notification");
+    assert!(buffer.starts_with(b"READY=1\n"));
 }
 
 #[test]

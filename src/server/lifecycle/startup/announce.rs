@@ -1,10 +1,10 @@
 //! Reports startup and shutdown to the log, to systemd and in `QUEEN_READY_FILE`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self as unix, UnixDatagram};
 use std::path::Path;
 use std::{env, fs, io};
-
-use sd_notify::NotifyState;
 
 use crate::lifecycle::shutdown::StopSignal;
 use queen_config::Config;
@@ -24,18 +24,26 @@ pub(super) fn ready(config: &Config, address: SocketAddr) -> io::Result<()> {
         let commands = first_call(&program(), dashboard.trim_end_matches('/'));
         tracing::info!("to make a first call, run this in another terminal:\n{commands}");
     }
-    notify_systemd(&[NotifyState::Ready, NotifyState::Status(&dashboard)]);
+    notify_systemd(&format!("READY=1\nSTATUS={dashboard}\n"));
     Ok(())
 }
 
 pub(super) fn stopping(signal: StopSignal) {
     tracing::info!(?signal, "stopping");
-    notify_systemd(&[NotifyState::Stopping]);
+    notify_systemd("STOPPING=1\n");
 }
 
-/// Does nothing unless `NOTIFY_SOCKET` is set.
-fn notify_systemd(states: &[NotifyState<'_>]) {
-    if let Err(err) = sd_notify::notify(states) {
+/// Implements sd_notify(3). Does nothing unless `NOTIFY_SOCKET` is set.
+fn notify_systemd(state: &str) {
+    let Some(socket) = env::var_os("NOTIFY_SOCKET") else {
+        return;
+    };
+    let address = match socket.as_encoded_bytes().strip_prefix(b"@") {
+        Some(name) => unix::SocketAddr::from_abstract_name(name),
+        None => unix::SocketAddr::from_pathname(&socket),
+    };
+    let send = |address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address);
+    if let Err(err) = address.and_then(send) {
         tracing::warn!("cannot notify systemd through NOTIFY_SOCKET: {err}");
     }
 }

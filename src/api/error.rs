@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::JSON;
 use super::write_json::put_json;
 use queen_auth::{AuthError, OriginError, ScopeDenied};
-use queen_http::{ParseError, ResponseHead, ResponseStyle, Written, write_response};
+use queen_http::{ParseError, ResponseHead, ResponseStyle, Written, insert_header, write_response};
 use queen_types::{RequestError, UserLimit};
 
 /// SDKs look for these words in the `error` of a transaction that had no effect.
@@ -182,7 +182,13 @@ impl ApiError {
             ErrorKind::Origin(_) => head.style.cors = false,
             _ => {}
         }
-        write_response(out, &head, |out| put_json(out, &self.body()))
+        let start = out.len();
+        let written = write_response(out, &head, |out| put_json(out, &self.body()));
+        // RFC 6455 section 4.4.
+        if self.kind.status_and_code().1 == ParseError::NOT_A_WEBSOCKET.code {
+            insert_header(out, start, "sec-websocket-version: 13");
+        }
+        written
     }
 
     /// Appends only the body, for embedding in another response. A `retryAfter` field replaces the

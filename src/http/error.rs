@@ -61,6 +61,10 @@ parse_errors! {
     BAD_CHUNK = 400 "bad_chunk" "the chunked body is malformed";
     /// RFC 9112 section 7.1.1.
     CHUNK_EXTENSION_TOO_LARGE = 400 "bad_chunk" "the chunk extensions are too long";
+    /// RFC 6455 section 4.2.1.
+    NOT_A_WEBSOCKET = 400 "websocket_required"
+        "this route needs a WebSocket handshake of version 13; a proxy must pass on the Upgrade and \
+         Connection headers";
     /// RFC 9110 section 15.5.9.
     REQUEST_TIMEOUT = 408 "request_timeout" "timed out reading the request";
     /// RFC 9110 section 15.5.14.

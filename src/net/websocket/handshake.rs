@@ -8,13 +8,6 @@ use queen_http::{Framing, Head, ParseError, Version};
 /// The length of 16 bytes in base64.
 const KEY_BYTES: usize = 24;
 
-const NOT_A_WEBSOCKET: ParseError = ParseError {
-    status: 400,
-    code: "websocket_required",
-    text: "this route needs a WebSocket handshake of version 13; a proxy must pass on the Upgrade and \
-           Connection headers",
-};
-
 /// Returns the response that accepts the handshake in `head`.
 ///
 /// # Errors
@@ -33,7 +26,7 @@ pub fn accept(head: &Head<'_>) -> Result<Bytes, ParseError> {
     let response = format!(
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Accept: {}\r\n\r\n",
-        derive_accept_key(key.ok_or(NOT_A_WEBSOCKET)?)
+        derive_accept_key(key.ok_or(ParseError::NOT_A_WEBSOCKET)?)
     );
     Ok(response.into())
 }

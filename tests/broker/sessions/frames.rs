@@ -29,6 +29,12 @@ fn invalid_handshakes_get_an_http_error() {
         assert!(matches!(response.status, 400 | 426), "{omitted}: {response:?}");
         assert!(response.json()["code"].is_string());
     }
+    let older = valid.iter().fold(broker.plain_client(), |client, &(name, value)| {
+        client.with_header(name, if value == "13" { "8" } else { value })
+    });
+    let response = { older }.get(SESSION_PATH);
+    response.assert_error(400, "websocket_required");
+    assert_eq!(response.header("sec-websocket-version"), Some("13"));
 }
 
 #[test]

@@ -7,13 +7,14 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, DecodingKey};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::verification_key::check_key;
+use queen_types::LastingError;
 
 /// Limits the reloads that tokens with made-up key ids can cause.
 const RELOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -112,6 +113,7 @@ pub struct KeyStore {
     /// The value of `reloads_requested` at the start of the last finished reload.
     reloads_served: AtomicU64,
     reloader: OnceLock<Thread>,
+    reload_error: ArcSwapOption<LastingError>,
 }
 
 impl KeyStore {
@@ -122,6 +124,7 @@ impl KeyStore {
             reloads_requested: AtomicU64::new(0),
             reloads_served: AtomicU64::new(0),
             reloader: OnceLock::new(),
+            reload_error: ArcSwapOption::empty(),
         })
     }
 
@@ -151,16 +154,23 @@ impl KeyStore {
                 let requested = shared.wait_until_due(interval);
                 let reloaded =
                     fetch().and_then(|latest| shared.install(latest, algorithm, &mut document));
-                if let Err(err) = reloaded {
-                    tracing::warn!(
-                        "failed to reload JWT_JWKS_URL, keeping the current keys: {err}"
-                    );
-                }
+                let error = reloaded.err().map(|err| {
+                    let text =
+                        format!("failed to reload JWT_JWKS_URL, keeping the current keys: {err}");
+                    tracing::warn!("{text}");
+                    Arc::new(LastingError::new(shared.reload_error.load().as_deref(), text))
+                });
+                shared.reload_error.store(error);
                 shared.reloads_served.store(requested, Ordering::SeqCst);
             }
         })?;
         store.reloader.get_or_init(|| reloader.thread().clone());
         Ok(store)
+    }
+
+    /// Why the key set cannot be reloaded, if that has lasted. Removed keys stay valid meanwhile.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.reload_error.load().as_ref()?.reason(Instant::now())
     }
 
     pub(super) fn current(&self) -> Arc<Keys> {
@@ -184,6 +194,9 @@ impl KeyStore {
     /// requests so far.
     fn wait_until_due(&self, interval: Duration) -> u64 {
         let started = Instant::now();
+        let has_failed = self.reload_error.load().is_some();
+        let interval =
+            if has_failed { interval.min(LastingError::RETRY_INTERVAL) } else { interval };
         loop {
             let requested = self.reloads_requested.load(Ordering::SeqCst);
             let is_requested = requested > self.reloads_served.load(Ordering::SeqCst);

@@ -298,6 +298,8 @@ pub(super) fn broker_error(
         return CliError::Failed(format!("the responder failed: {message}"));
     }
     let body: Value = serde_json::from_str(text).unwrap_or_default();
-    let message = body["detail"].as_str().or(body["error"].as_str()).unwrap_or(text);
+    // The 503 of `/health` has only a `reason`.
+    let fields = ["detail", "error", "reason"];
+    let message = fields.into_iter().find_map(|field| body[field].as_str()).unwrap_or(text);
     kind(format!("{message} ({detail})"))
 }

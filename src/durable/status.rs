@@ -4,6 +4,7 @@ use std::hash::Hash;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use hashbrown::HashMap;
@@ -15,7 +16,7 @@ use crate::queue_meter::{QueueEvents, QueueMeter};
 use crate::types::tenant_hash;
 use queen_metrics::{LocalCounter, LocalHistogram, QueueTraffic, lock};
 use queen_postgres::ConnectionStatus;
-use queen_types::{LogGroups, Policies, SpoolBacklog, TenantId};
+use queen_types::{LastingError, LogGroups, Policies, SpoolBacklog, TenantId};
 
 /// The operator's pause switches for durable queues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -169,6 +170,8 @@ pub struct EngineStatus {
     needs_ping: AtomicBool,
     term: AtomicI64,
     spool_fault: ArcSwapOption<String>,
+    /// With the term of the thread that has reported it.
+    retention_error: ArcSwapOption<(i64, LastingError)>,
     spooled: AtomicU64,
     spooled_bytes: AtomicU64,
     spool_backlogs: Mutex<Vec<SpoolBacklog>>,
@@ -276,6 +279,16 @@ impl EngineStatus {
             tracing::error!("{text}");
         }
         self.spool_fault.store(fault.map(Arc::new));
+    }
+
+    /// Why retention does not work in the current term, if that has lasted.
+    pub fn retention_failure(&self) -> Option<String> {
+        let (term, error) = &*self.retention_error.load_full()?;
+        error.reason(Instant::now()).filter(|_| self.term() == Some(*term))
+    }
+
+    pub(crate) fn set_retention_error(&self, term: i64, error: Option<LastingError>) {
+        self.retention_error.store(error.map(|error| Arc::new((term, error))));
     }
 
     /// Records the events of a committed batch, and logs the first miss of the dedup cache.

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::budget::MessagingBudget;
 use crate::types::ServiceReport;
+use crate::worker_log::WorkerLog;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::lock;
 use queen_types::MonoTime;
@@ -21,6 +22,7 @@ pub struct SharedMessaging {
     budget: MessagingBudget,
     workers_expected_until_us: AtomicU64,
     service_reports: Mutex<Vec<ServiceReport>>,
+    worker_log: WorkerLog,
 }
 
 impl SharedMessaging {
@@ -31,6 +33,7 @@ impl SharedMessaging {
             budget: MessagingBudget::new(limit_bytes, registry.has_tenancy()),
             workers_expected_until_us: AtomicU64::new(0),
             service_reports: Mutex::default(),
+            worker_log: WorkerLog::default(),
         })
     }
 
@@ -40,6 +43,10 @@ impl SharedMessaging {
 
     pub fn budget(&self) -> &MessagingBudget {
         &self.budget
+    }
+
+    pub fn worker_log(&self) -> &WorkerLog {
+        &self.worker_log
     }
 
     /// Lets the calls of every service wait until `end`. Workers need time to arrive after a start or a

@@ -1,8 +1,9 @@
 //! Combines the status of the durable engines and the catalog thread, which each have a PostgreSQL
 //! connection, for the health, metrics and system routes.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use queen_catalog::CatalogStatus;
 use queen_durable::meter::Traffic;
@@ -29,12 +30,35 @@ pub(crate) struct State {
     pub(crate) mirrored: bool,
     pub(crate) pushes_paused: bool,
     pub(crate) pops_paused: bool,
-    is_intentionally_off: bool,
+    pub(crate) is_intentionally_off: bool,
 }
 
-impl State {
-    pub(crate) fn is_degraded(&self) -> bool {
-        !self.is_intentionally_off && self.reason.is_some()
+/// What the broker waits for after the stop signal.
+#[derive(Debug)]
+pub(crate) struct StopProgress {
+    deadline: Instant,
+    /// Only a broker without peers counts its calls, and only while it still serves.
+    calls: AtomicUsize,
+}
+
+impl StopProgress {
+    pub(crate) fn new(timeout: Duration) -> StopProgress {
+        StopProgress { deadline: Instant::now() + timeout, calls: AtomicUsize::new(0) }
+    }
+
+    pub(crate) fn set_calls(&self, calls: usize) {
+        self.calls.store(calls, Ordering::Relaxed);
+    }
+
+    /// Completes "the broker is".
+    pub(crate) fn describe(&self) -> String {
+        let awaited = match self.calls.load(Ordering::Relaxed) {
+            0 => "any calls in progress, and for its clients to leave".to_owned(),
+            1 => "1 call in progress".to_owned(),
+            calls => format!("{calls} calls in progress"),
+        };
+        let seconds = self.deadline.saturating_duration_since(Instant::now()).as_secs();
+        format!("stopping, and waits up to {seconds} s for {awaited}")
     }
 }
 
@@ -46,6 +70,8 @@ pub struct Status {
     /// Indexed by log group (a set of tenants with one leader).
     pub(crate) engines: Vec<Arc<EngineStatus>>,
     pub catalog: Arc<CatalogStatus>,
+    /// Set at the stop signal.
+    pub(crate) stop: OnceLock<StopProgress>,
     off_reason: Option<String>,
     is_intentionally_off: bool,
 }
@@ -67,6 +93,7 @@ impl Status {
             durable: Arc::clone(&engines[0]),
             engines,
             catalog: Arc::default(),
+            stop: OnceLock::new(),
             off_reason: None,
             is_intentionally_off: false,
         }
@@ -118,6 +145,11 @@ impl Status {
         }
     }
 
+    /// Says what the broker waits for, once it has received the stop signal.
+    pub(crate) fn stop_reason(&self) -> Option<String> {
+        self.stop.get().map(|stop| format!("the broker is {}", stop.describe()))
+    }
+
     /// Number of spooled messages, and the size of the spool in bytes.
     pub(crate) fn spooled(&self) -> (u64, u64) {
         (self.sum(|engine| engine.spooled().0), self.sum(|engine| engine.spooled().1))
@@ -137,13 +169,11 @@ mod tests {
 
     #[test]
     fn either_connection_degrades_health() {
-        assert!(Status::off("not installed", false).get().is_degraded());
-        assert!(!Status::off("disabled", true).get().is_degraded());
         let status = Status::starting(LogGroups(1));
         let connections = [&status.durable.connection, &status.catalog.connection];
         for connection in connections {
             connection.write_succeeded();
-            assert!(status.get().is_degraded() && !status.catalog.is_loaded());
+            assert!(status.get().reason.is_some() && !status.catalog.is_loaded());
             connection.set_connected();
         }
         status.catalog.set_mirrored(true);
@@ -151,15 +181,15 @@ mod tests {
         assert_eq!(status.get().database, Database::Unavailable);
         status.durable.set_needs_ping(false);
         for connection in connections {
-            assert!(!status.get().is_degraded() && status.get().mirrored);
+            assert!(status.get().reason.is_none() && status.get().mirrored);
             connection.write_failed("disk full");
-            assert!(status.get().is_degraded());
+            assert!(status.get().reason.is_some());
             assert_eq!(status.get().reason.as_deref(), Some("disk full"));
             assert_eq!(status.get().database, Database::Connected);
             connection.write_succeeded();
-            assert!(!status.get().is_degraded());
+            assert!(status.get().reason.is_none());
             connection.set_disconnected("connection lost");
-            assert!(status.get().is_degraded() && !status.get().mirrored);
+            assert!(status.get().reason.is_some() && !status.get().mirrored);
             assert!(status.catalog.is_loaded());
             connection.set_connected();
         }

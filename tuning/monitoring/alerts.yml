@@ -50,7 +50,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot use PostgreSQL; /health gives the reason."
+          summary: "{{ $labels.instance }} is degraded; /health or its log gives the reason."
 
       - alert: QueenPeerUnreachable
         expr: queen_peer_unreachable == 1

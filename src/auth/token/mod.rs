@@ -47,6 +47,11 @@ impl TokenVerifier {
         TokenVerifier { settings, keys, validation }
     }
 
+    /// Why the key set cannot be reloaded, if that has lasted.
+    pub fn key_set_failure(&self) -> Option<String> {
+        self.keys.failure()
+    }
+
     /// Performs all checks that do not depend on the current time.
     fn verify(&self, token: &[u8]) -> Result<VerifiedToken, AuthError> {
         if token.len() > limits::TOKEN_BYTES_MAX {

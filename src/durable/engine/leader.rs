@@ -51,7 +51,7 @@ impl Leader {
             retention: RetentionWorker::spawn(
                 config.retention,
                 term.clone(),
-                Arc::clone(&config.status.disk_reserve),
+                Arc::clone(&config.status),
             ),
             workers: Workers::new(term, config.settings.has_tenancy),
             tickers: Ticker::all(&config.settings),

@@ -12,10 +12,12 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use super::config::RetentionConfig;
 use super::scan::{Scan, ScanKind};
 use super::schedule::{Changes, Schedule};
-use crate::disk_reserve::DiskReserve;
+use crate::status::EngineStatus;
 use crate::storage::Term;
 use crate::types::RetentionStep;
 use queen_metrics::lock;
+use queen_postgres::DbError;
+use queen_types::LastingError;
 
 const STEP_PAUSE: Duration = Duration::from_millis(20);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -33,15 +35,18 @@ impl RetentionWorker {
     pub(crate) fn spawn(
         config: RetentionConfig,
         term: Arc<Term>,
-        disk: Arc<DiskReserve>,
+        status: Arc<EngineStatus>,
     ) -> RetentionWorker {
         let (sender, mut results) = bounded(1);
         let (_stop, stopped) = bounded(0);
         let changes = Arc::<Mutex<Changes>>::default();
         let shared = Arc::clone(&changes);
-        let work = move || run(config, &term, &disk, &shared, &sender, &stopped);
+        let (term_number, shared_status) = (term.number, Arc::clone(&status));
+        let work = move || run(config, &term, &shared_status, &shared, &sender, &stopped);
         if let Err(error) = queen_affinity::spawn_with_same_pin("retention", work) {
-            tracing::error!("cannot start the retention thread: {error}");
+            let text = format!("cannot start the retention thread: {error}; restart the broker");
+            tracing::error!("{text}");
+            status.set_retention_error(term_number, Some(LastingError::new(None, text)));
             results = crossbeam_channel::never();
         }
         RetentionWorker { results, changes, _stop }
@@ -53,36 +58,66 @@ impl RetentionWorker {
     }
 }
 
+/// One kind of scan. Each has its own error, because the others may succeed meanwhile.
+struct Job {
+    scan: Scan,
+    due: Instant,
+    error: Option<LastingError>,
+}
+
+impl Job {
+    fn all(config: RetentionConfig) -> Vec<Job> {
+        let kinds = [
+            ScanKind::Leftovers,
+            ScanKind::ExpiredQueues,
+            ScanKind::Consumed,
+            ScanKind::SpoolPositions,
+        ];
+        let kinds = kinds.into_iter().chain(config.idle.map(ScanKind::Idle));
+        let due = Instant::now() + config.interval;
+        kinds.map(|kind| Job { scan: Scan::new(kind), due, error: None }).collect()
+    }
+
+    /// Records the result of a step, and schedules the next.
+    fn end_step(&mut self, error: Option<&DbError>, interval: Duration) {
+        self.error = error.map(|error| {
+            let text = format!("retention failed, will retry: {error}");
+            tracing::warn!("{text}");
+            LastingError::new(self.error.as_ref(), text)
+        });
+        self.due = Instant::now()
+            + match self.scan.kind {
+                _ if error.is_some() => interval.min(LastingError::RETRY_INTERVAL),
+                _ if !self.scan.is_complete => STEP_PAUSE,
+                ScanKind::Idle(_) | ScanKind::SpoolPositions => IDLE_SCAN_INTERVAL,
+                _ => interval,
+            };
+    }
+}
+
 fn run(
     config: RetentionConfig,
     term: &Term,
-    disk: &DiskReserve,
+    status: &EngineStatus,
     changes: &Mutex<Changes>,
     results: &Sender<RetentionStep>,
     stopped: &Receiver<()>,
 ) {
-    let kinds = [
-        ScanKind::Leftovers,
-        ScanKind::ExpiredQueues,
-        ScanKind::Consumed,
-        ScanKind::SpoolPositions,
-    ]
-    .into_iter()
-    .chain(config.idle.map(ScanKind::Idle));
-    let mut scans: Vec<_> =
-        kinds.map(|kind| (Instant::now() + config.interval, Scan::new(kind))).collect();
+    let disk = &status.disk_reserve;
+    let mut jobs = Job::all(config);
     let mut storage = None;
     let mut schedule = Schedule::new(config.interval, term.clock.now_us());
     let mut resume_at = Instant::now();
-    while let Some((due, scan)) = scans.iter_mut().min_by_key(|(due, _)| *due)
-        && stopped.recv_deadline(resume_at.max(*due)) == Err(RecvTimeoutError::Timeout)
+    while let Some(job) = jobs.iter_mut().min_by_key(|job| job.due)
+        && stopped.recv_deadline(resume_at.max(job.due)) == Err(RecvTimeoutError::Timeout)
     {
+        let scan = &mut job.scan;
         let started = Instant::now();
         let is_consumed = matches!(scan.kind, ScanKind::Consumed);
         let is_disk_low =
             disk.limits_deletions() || disk.usage().is_some_and(|it| it.is_nearly_full());
         if is_consumed && !is_disk_low && term.clock.now_us() < lock(changes).paused_until_us {
-            *due = started + config.interval;
+            job.due = started + config.interval;
             continue;
         }
         let step = term.connect(&mut storage).and_then(|store| {
@@ -113,19 +148,12 @@ fn run(
         }
         // Pausing for as long as the step took leaves half of the database's time to clients.
         resume_at = Instant::now() + started.elapsed();
-        *due = Instant::now()
-            + match (&step, scan.kind) {
-                (Ok(_), _) if !scan.is_complete => STEP_PAUSE,
-                (Ok(_), ScanKind::Idle(_) | ScanKind::SpoolPositions) => IDLE_SCAN_INTERVAL,
-                _ => config.interval,
-            };
-        match step {
-            Ok(Some(found)) => {
-                // Sending fails only after the term has ended.
-                let _ = results.send(found);
-            }
-            Ok(None) => {}
-            Err(error) => tracing::warn!("retention failed, will retry: {error}"),
+        job.end_step(step.as_ref().err(), config.interval);
+        let oldest = jobs.iter().filter_map(|job| job.error.as_ref()).min_by_key(|it| it.since);
+        status.set_retention_error(term.number, oldest.cloned());
+        if let Ok(Some(found)) = step {
+            // Sending fails only after the term has ended.
+            let _ = results.send(found);
         }
     }
 }

@@ -52,6 +52,7 @@ struct ShardCalls {
     serves_until: Option<MonoTime>,
     /// The start of the oldest call that is not long.
     oldest: MonoTime,
+    count: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -76,7 +77,8 @@ impl StopGate {
         serving_end: MonoTime,
         short_timeout_ms: u64,
     ) -> StopGate {
-        let unknown = ShardCalls { serves_until: Some(serving_end), oldest: MonoTime::ZERO };
+        let unknown =
+            ShardCalls { serves_until: Some(serving_end), oldest: MonoTime::ZERO, count: 0 };
         StopGate {
             signal,
             serving_end,
@@ -107,6 +109,11 @@ impl StopGate {
             };
         }
         self.stage == Stage::Drained
+    }
+
+    /// The calls in progress, as last reported by the shards.
+    pub fn call_count(&self) -> usize {
+        self.shards.iter().map(|shard| shard.count).sum()
     }
 
     /// Returns whether a new call may start. If so, it is recorded at once, so that no stage ends
@@ -144,6 +151,7 @@ impl StopGate {
     fn add(&mut self, shard: usize, call: GatedCall<'_>) {
         let is_long = self.is_long(call);
         let calls = &mut self.shards[shard];
+        calls.count += 1;
         if is_long || call.started_at <= self.signal {
             calls.serves_until = calls.serves_until.max(Some(call.deadline));
         }
@@ -154,7 +162,7 @@ impl StopGate {
 
     /// Replaces the calls of a shard, and closes a service if one of them is the broker's oldest.
     pub(super) fn update(&mut self, shard: usize, calls: &[GatedCall<'_>]) {
-        self.shards[shard] = ShardCalls { serves_until: None, oldest: MonoTime::NEVER };
+        self.shards[shard] = ShardCalls { serves_until: None, oldest: MonoTime::NEVER, count: 0 };
         calls.iter().for_each(|&call| self.add(shard, call));
         let oldest = self.shards.iter().map(|shard| shard.oldest).min();
         let Some(call) = calls.iter().find(|call| Some(call.started_at) == oldest) else {

@@ -48,7 +48,7 @@ export async function call(method, path, body, { timeoutMs = TIMEOUT_MS, tenant 
   if (response.ok) return parseJson(text);
   // A proxy's error page is not JSON.
   const json = await new Response(text).json().catch(() => ({}));
-  throw Object.assign(new Error(json.detail ?? json.error ?? `HTTP ${response.status}`), {
+  throw Object.assign(new Error(json.detail ?? json.error ?? json.reason ?? `HTTP ${response.status}`), {
     status: response.status,
     code: json.code,
     reason: json.reason,

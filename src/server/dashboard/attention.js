@@ -17,6 +17,7 @@ const queueList = (item) => `#/${item.class}`;
 const PROBLEMS = {
   degraded: { label: "Degraded", page: brokersPage },
   unreachable_broker: { label: "Unreachable", page: brokersPage },
+  stopping: { label: "Stopping", page: brokersPage },
   paused: { label: "Paused", page: () => "#/switches" },
   low_disk_space: { label: "Disk space", page: brokersPage },
   full_budget: { label: "Broker limit", page: brokersPage },

@@ -12,7 +12,7 @@ import { CallCharts, FirstCall, ServiceTable, callStats, useCalls } from "./serv
 const HEALTH_TIMEOUT_MS = 5000;
 /** Few, so that one kind does not push the others off the screen. */
 const PROBLEMS_PER_KIND = 2;
-const STATUS_TONES = { healthy: "good", paused: "warning" };
+const STATUS_TONES = { healthy: "good", paused: "warning", stopping: "warning" };
 const MIB = 2 ** 20;
 const VERBS = ["pushed", "popped", "acked"];
 
@@ -53,6 +53,7 @@ function Members() {
     Version: "version",
     Status: (member) => {
       const link = member.error ?? (member.reachable ? "reachable" : "connecting");
+      if (member.stopping) return "stopping";
       return member.excluded ? `excluded; ${link}` : link;
     },
     "Leads log groups": (member) => member.leads.join(", "),

@@ -18,6 +18,7 @@ use std::time::Duration;
 use crate::core::ShardCore;
 use crate::request::calls::StopDeadlines;
 use crate::request::handler::RequestHandler;
+use crate::status::StopProgress;
 use queen_messaging::StopGate;
 use queen_metrics::lock;
 use queen_runtime as runtime;
@@ -62,13 +63,15 @@ impl Drain {
     }
 
     /// Blocks the main thread while the broker should keep serving after the signal.
-    pub(crate) fn wait_for_calls(&self, has_peers: impl Fn() -> bool) {
+    pub(crate) fn wait_for_calls(&self, progress: &StopProgress, has_peers: impl Fn() -> bool) {
         let deadline = runtime::now().after_ms(self.timeout_ms);
         let is_drained = || self.gate.get().is_some_and(|gate| lock(gate).advance(runtime::now()));
         while !is_drained() && !has_peers() && runtime::now() < deadline {
+            progress.set_calls(self.gate.get().map_or(0, |gate| lock(gate).call_count()));
             #[expect(clippy::disallowed_methods, reason = "polls for the end of the calls")]
             thread::sleep(POLL_INTERVAL);
         }
+        progress.set_calls(0);
     }
 
     /// The longest timeout of a short call.

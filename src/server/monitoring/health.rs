@@ -4,6 +4,7 @@
 //! They report in-memory state, so they also respond while PostgreSQL is unavailable.
 
 use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use schemars::JsonSchema;
@@ -19,7 +20,7 @@ use queen_metrics::lock;
 use queen_types::{PauseTarget, Role};
 
 #[derive(Serialize, JsonSchema)]
-struct Health<'a> {
+struct Health {
     /// `healthy`, `paused`, `degraded` or `stopping`.
     status: &'static str,
     database: &'static str,
@@ -28,7 +29,7 @@ struct Health<'a> {
     role: Option<&'static str>,
     /// Why the broker is not healthy. With authentication, the details of a fault are only logged.
     #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<&'a str>,
+    reason: Option<String>,
     engine: &'static str,
     version: &'static str,
     /// Messages in the spool, if any.
@@ -80,39 +81,41 @@ impl HealthLog {
 
 const HIDDEN_REASON: &str = "see the broker's log; details are hidden because authentication is on";
 
-/// The broker's state, with problems other than the database's as further reasons.
-fn full_state(broker: &BrokerView<'_>) -> State {
-    let mut state = broker.status.get();
+/// Why the broker is `degraded`, if it is. `/health`, the attention list and `queen_degraded` all
+/// derive from this.
+fn problem(broker: &BrokerView<'_>, state: &State) -> Option<String> {
+    let key_set = || broker.monitor.tokens.as_ref()?.key_set_failure();
+    if state.is_intentionally_off {
+        return key_set();
+    }
+    let engines = || broker.status.engines.iter();
     let stall = || {
         let names = stalled_threads(broker)?.join(" and the ");
         Some(format!(
             "the {names} thread has stalled; check the disk and the CPU, or restart the broker"
         ))
     };
-    state.reason =
-        state.reason.or_else(stall).or_else(|| broker.cluster.lapse_reason()).or_else(|| {
-            broker
-                .leader_clients
-                .iter()
-                .find_map(|leader_client| leader_client.degraded_reason())
-                .or_else(|| broker.owner_client.brokers().into_iter().find_map(|peer| peer.error))
-                .or_else(|| broker.status.engines.iter().find_map(|engine| engine.spool_fault()))
-        });
-    state.reason = state
-        .reason
-        .or_else(|| broker.status.engines.iter().find_map(|engine| engine.clock.disagreement()));
-    if let Some(links) = broker.cluster.links_reason() {
-        state.reason = Some(match state.reason {
-            Some(other) => format!("{other}; {links}"),
-            None => links,
-        });
-    }
-    state
+    // Causes come before their likely effects.
+    let first = (state.reason.clone())
+        .or_else(stall)
+        .or_else(|| broker.cluster.lapse_reason())
+        .or_else(|| broker.leader_clients.iter().find_map(|client| client.degraded_reason()))
+        .or_else(|| broker.owner_client.brokers().into_iter().find_map(|peer| peer.error))
+        .or_else(|| engines().find_map(|engine| engine.spool_fault()))
+        .or_else(|| engines().find_map(|engine| engine.clock.disagreement()))
+        .or_else(|| engines().find_map(|engine| engine.retention_failure()))
+        .or_else(key_set);
+    join(first, broker.cluster.links_reason())
 }
 
-/// The reason that `/health` gives for the status `degraded`.
-pub(super) fn degraded_reason(broker: &BrokerView<'_>) -> Option<String> {
-    let reason = Some(full_state(broker)).filter(State::is_degraded)?.reason?;
+fn join(first: Option<String>, second: Option<String>) -> Option<String> {
+    first.into_iter().chain(second).reduce(|first, second| format!("{first}; {second}"))
+}
+
+/// The [`problem`] as clients may see it. `/health` needs no token, and error texts contain addresses
+/// and paths.
+pub(super) fn degraded_reason(broker: &BrokerView<'_>, state: &State) -> Option<String> {
+    let reason = problem(broker, state)?;
     if broker.has_authentication {
         broker.monitor.health_log.record(&reason);
         return Some(HIDDEN_REASON.to_owned());
@@ -120,20 +123,27 @@ pub(super) fn degraded_reason(broker: &BrokerView<'_>) -> Option<String> {
     Some(reason)
 }
 
+/// Sets `queen_degraded`. Call this before each scrape, which is rendered on a thread that cannot
+/// read the core's links.
+pub(crate) fn update_gauge(broker: &BrokerView<'_>) {
+    let is_degraded = degraded_reason(broker, &broker.status.get()).is_some();
+    broker.monitor.is_degraded.store(is_degraded, Ordering::Relaxed);
+}
+
 /// `GET /health`.
 pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
-    let state = full_state(broker);
+    let state = broker.status.get();
     let paused = Vec::from_iter(broker.paused().into_iter().map(PauseTarget::switch_name));
     let is_paused = !paused.is_empty();
-    let (http_status, status) = health_status(broker.is_stopping, state.is_degraded(), is_paused);
-    let pause_reason = (is_paused && !state.is_degraded())
-        .then(|| format!("paused by an operator: {}; see `queen resume`", paused.join(", ")));
-    let mut reason = pause_reason.as_deref().or(state.reason.as_deref());
-    // The route needs no token, and error texts contain addresses and paths.
-    if broker.has_authentication && state.is_degraded() {
-        broker.monitor.health_log.record(reason.unwrap_or_default());
-        reason = Some(HIDDEN_REASON);
-    }
+    let (status, reason) = match (broker.status.stop_reason(), degraded_reason(broker, &state)) {
+        (Some(stop), problem) => ("stopping", join(Some(stop), problem)),
+        (None, Some(problem)) => ("degraded", Some(problem)),
+        (None, None) if is_paused => {
+            let names = paused.join(", ");
+            ("paused", Some(format!("paused by an operator: {names}; see `queen resume`")))
+        }
+        (None, None) => ("healthy", state.reason),
+    };
     let health = Health {
         status,
         database: match state.database {
@@ -153,18 +163,10 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
         paused: is_paused.then_some(paused),
         stalled: stalled_threads(broker),
     };
-    JsonResponse::new(http_status, &health)
-}
-
-/// A degraded broker still serves ephemeral queues and spools pushes, so it returns 200 to stay in
-/// the load balancer's rotation. So does a paused one, because a pause applies to all brokers.
-fn health_status(stopping: bool, degraded: bool, paused: bool) -> (u16, &'static str) {
-    match (stopping, degraded, paused) {
-        (true, _, _) => (503, "stopping"),
-        (false, true, _) => (200, "degraded"),
-        (false, false, true) => (200, "paused"),
-        (false, false, false) => (200, "healthy"),
-    }
+    // Any broker that still serves stays in the load balancer's rotation. A degraded one serves
+    // ephemeral queues and spools pushes, a pause applies to all brokers, and the handlers that a
+    // stopping one without peers waits for may need to call it.
+    JsonResponse::new(if broker.is_stopping { 503 } else { 200 }, &health)
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -325,13 +327,13 @@ const SWITCH_BOUNDS: &str =
     "Writes one row per switch. At most 1,024 changes wait for the catalog.";
 
 pub(crate) const HEALTH: Doc = Doc::new(Tag::System, "Get health")
-    .returns::<Health<'_>>()
-    .or_status(503, "The broker is stopping")
+    .returns::<Health>()
+    .or_status(503, "The broker is stopping, and takes no new clients")
     .bounds(HEALTH_BOUNDS);
 pub(crate) const STATUS: Doc = Doc::new(Tag::System, "Get broker status")
     .note("An alias of `/health`.")
-    .returns::<Health<'_>>()
-    .or_status(503, "The broker is stopping")
+    .returns::<Health>()
+    .or_status(503, "The broker is stopping, and takes no new clients")
     .bounds(HEALTH_BOUNDS);
 pub(crate) const SPOOL: Doc =
     Doc::new(Tag::System, "Get the spool status").returns::<SpoolStatus>().bounds(FIXED_REPORT);
@@ -367,14 +369,6 @@ pub(crate) const SET_KV_TIMERS: Doc = Doc::new(Tag::System, "Set the KV and time
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn health_is_503_only_while_stopping() {
-        assert_eq!(health_status(false, false, false), (200, "healthy"));
-        assert_eq!(health_status(false, false, true), (200, "paused"));
-        assert_eq!(health_status(false, true, true), (200, "degraded"));
-        assert_eq!(health_status(true, false, true), (503, "stopping"));
-    }
 
     #[test]
     fn pause_requires_one_boolean() {

@@ -16,13 +16,14 @@ mod view;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 
 use crate::Status;
+use queen_auth::TokenVerifier;
 use queen_durable::query::QueryHandle;
 use queen_durable::status::SharedCounts;
 use queen_ephemeral::registry::QueueRegistry;
@@ -39,6 +40,7 @@ pub(crate) struct Sources {
     pub(crate) messaging: Arc<SharedMessaging>,
     pub(crate) status: Arc<Status>,
     pub(crate) queries: Option<QueryHandle>,
+    pub(crate) tokens: Option<Arc<TokenVerifier>>,
     /// The directories whose disk space is reported, each with its label.
     pub(crate) directories: Vec<(&'static str, PathBuf)>,
     /// `QUEEN_STALL_MS`.
@@ -62,6 +64,9 @@ pub(crate) struct Monitor {
     /// See [`ReportCharge`].
     reports: SharedCounts<Option<TenantId>>,
     health_log: health::HealthLog,
+    /// See [`health::update_gauge`].
+    is_degraded: AtomicBool,
+    tokens: Option<Arc<TokenVerifier>>,
     /// The threads whose pin cannot be restored.
     unpinned_threads: AtomicU64,
 }
@@ -69,7 +74,7 @@ pub(crate) struct Monitor {
 impl Monitor {
     /// Starts the threads on `cpus`. They need no cleanup, so they run until the process exits.
     pub(crate) fn start(sources: &Sources, cpus: &[usize]) -> io::Result<Arc<Monitor>> {
-        let monitor = Arc::new(Monitor::default());
+        let monitor = Arc::new(Monitor { tokens: sources.tokens.clone(), ..Monitor::default() });
         let spawn = |name, run: fn(&Monitor, &Sources)| {
             let monitor = Arc::clone(&monitor);
             let sources = sources.clone();
@@ -93,6 +98,7 @@ fn sample_each_second(monitor: &Monitor, sources: &Sources) {
         std::thread::sleep(Duration::from_micros((second_us - unix_now_us() % second_us) as u64));
         sample_load();
         sample_services();
+        sources.messaging.worker_log().flush();
         // Checked here because this thread wakes each second even in an idle broker.
         let unpinned = queen_affinity::restore_pins();
         monitor.unpinned_threads.store(unpinned as u64, Ordering::Relaxed);

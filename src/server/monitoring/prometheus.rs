@@ -50,6 +50,8 @@ fn render(broker: &BrokerState, naming: QueueLabels) -> LocalResponse {
     long_polls(&mut out, broker, naming);
     ephemeral(&mut out, broker);
     expiry(&mut out, &broker.metrics, &broker.status);
+    out.gauge("queen_degraded", "1 while the broker is degraded")
+        .value(u64::from(broker.monitor.is_degraded.load(Ordering::Relaxed)));
     durable(&mut out, &broker.status);
     out.gauge("queen_departed_spooled", "Messages in the spools of former members")
         .value(broker.cluster.departed().iter().map(|former| former.buffered).sum::<u64>());
@@ -217,8 +219,6 @@ fn durable(out: &mut Exposition, status: &Status) {
     let state = status.get();
     out.gauge("queen_database_up", "1 while connected to PostgreSQL")
         .value(u64::from(state.database == Database::Connected));
-    out.gauge("queen_degraded", "1 while the database is unusable")
-        .value(u64::from(state.is_degraded()));
     out.counter("queen_durable_pushed", "Messages stored").value(traffic.pushed);
     out.counter("queen_durable_popped", "Messages delivered").value(traffic.popped);
     out.counter("queen_durable_settled", "Messages that a cursor has passed")

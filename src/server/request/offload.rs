@@ -118,6 +118,9 @@ impl RequestHandler {
             Ok(charge) => charge,
             Err(err) => return Some(Box::new(Prepared::Local(Err(err.into())))),
         };
+        if charge.is_some() {
+            crate::monitoring::health::update_gauge(&self.view());
+        }
         let pop_default_timeout_ms = self.router.pop_default_timeout_ms;
         let timer_limits = self.router.timer_limits;
         let is_follower = self.leader_client(tenant).is_active();

@@ -157,6 +157,7 @@ fn frozen_broker_ends_the_calls_of_its_workers_and_delays_no_others() {
     healthy.assert_serves(&mut lost.caller, &mut worker);
     lost.caller.outcome(id).expect_failure(504, "timeout");
     lost.caller.outcome(lost.running).expect_failure(502, "worker_lost");
+    cluster.brokers[1].wait_for_log("worker lost: the link to its broker has closed");
     signal(cluster.brokers[2].pid(), Signal::CONT);
 }
 

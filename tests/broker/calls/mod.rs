@@ -10,6 +10,7 @@ mod memory;
 mod payloads;
 mod queues;
 mod streams;
+mod worker_log;
 mod workers;
 
 use std::sync::{Arc, Mutex, Weak};

@@ -225,6 +225,32 @@ fn printed_messages_have_no_characters_that_affect_the_layout() {
 }
 
 #[test]
+fn stopping_broker_without_peers_says_what_it_waits_for() {
+    let database = Database::create();
+    for (builder, members) in [(BrokerBuilder::any(), 0), (on_database(&database), 1)] {
+        let broker = builder.set("QUEEN_DRAIN_TIMEOUT_MS", "1h").start();
+        let shell = Shell::at(&broker);
+        broker.wait_for_brokers(members);
+        let [mut caller, mut worker] = [(); 2].map(|()| broker.session());
+        worker.serve("q", json!({}));
+        caller.call(Frame::call("q", 0).with_timeout_ms(600_000));
+        worker.next_call();
+        let _sessions = [caller, worker].map(|session| session.kept_open());
+        broker.send_sigterm();
+        let get = |path| broker.plain_client().get(path).expect(200);
+        let names_the_call = |text: &Value| text.to_string().contains("for 1 call in progress");
+        eventually("health names the call", || names_the_call(&get("/health")["reason"]));
+        get("/readyz");
+        let cluster = get("/api/v1/cluster");
+        assert!(names_the_call(&cluster["stopReason"]), "{cluster}");
+        assert!(broker.cluster_brokers().iter().all(|member| member["stopping"] == true));
+        let item = &get("/api/v1/activity/attention")["items"][0];
+        assert!(item["kind"] == "stopping" && names_the_call(&item["cause"]), "{item}");
+        shell.run(&[("status", 1, "the broker is stopping, and waits up to")]);
+    }
+}
+
+#[test]
 fn tail_neither_creates_nor_consumes_an_ephemeral_queue() {
     let broker = BrokerBuilder::any().start();
     let queue = broker.queue_named("q");

@@ -198,6 +198,7 @@ fn damaged_spool_file_is_replayed_kept_and_reported() {
         let health = env.broker.plain_client().get("/health").json();
         health["status"] == "degraded" && health["reason"].to_string().contains("0.damaged")
     });
+    assert_eq!(env.broker.sample("queen_degraded"), 1.0);
     env.broker.wait_for_log("is damaged");
     assert_eq!(env.push("e").0, "queued");
     assert_eq!(ids(env.consume("g")), ["a", "c", "e"]);

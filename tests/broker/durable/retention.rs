@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::durable::fixture::{Queue, WAIT_TIMEOUT, durable_broker, wait_until_connected};
-use crate::support::{Database, encode, eventually_within};
+use crate::support::{Database, Server, encode, eventually_within};
 
 /// Returns the sorted `(transaction id, error)` pairs in the queue's DLQ.
 fn dead_letters(queue: &Queue) -> Vec<(String, String)> {
@@ -142,4 +142,38 @@ fn last_push_is_removed_and_offsets_continue_after_a_restart() {
         assert_eq!(get("dlq?queue=q").expect(200)["total"], 0);
         broker.terminate();
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn retention_that_cannot_log_in_degrades_the_broker_until_it_can() {
+    let database = Server::start().database();
+    let other = database.server().database();
+    let broker = durable_broker(&database).set("RETENTION_INTERVAL", 200).start();
+    wait_until_connected(&broker);
+    broker.wait_for_brokers(1);
+    // The session of retention is the one that waits for this table.
+    let mut session = database.client();
+    let mut blocker = session.transaction().unwrap();
+    blocker.batch_execute("LOCK queen.expired_queue").unwrap();
+    let mut observer = other.client();
+    let waiting =
+        "FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE '%continue_after%'";
+    eventually_within(WAIT_TIMEOUT, "retention waits", || {
+        !observer.query(&format!("SELECT {waiting}"), &[]).unwrap().is_empty()
+    });
+    let allow_logins = |is_allowed: bool| {
+        other
+            .execute(&format!("ALTER DATABASE {} ALLOW_CONNECTIONS {is_allowed}", database.name()));
+    };
+    allow_logins(false);
+    other.execute(&format!("SELECT pg_terminate_backend(pid) {waiting}"));
+    drop(blocker);
+    eventually_within(2 * WAIT_TIMEOUT, "health names retention", || {
+        let health = broker.plain_client().get("/health").json();
+        health["status"] == "degraded" && health["reason"].to_string().contains("retention failed")
+    });
+    assert_eq!(broker.sample("queen_degraded"), 1.0);
+    allow_logins(true);
+    wait_until_connected(&broker);
 }

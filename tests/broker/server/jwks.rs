@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::sync::mpsc;
 use std::thread;
+use std::time::Duration;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use ring::rand::SystemRandom;
@@ -12,7 +13,7 @@ use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use serde_json::{Value, json};
 
 use crate::support::data_dir::DataDir;
-use crate::support::{Broker, BrokerBuilder, eventually};
+use crate::support::{Broker, BrokerBuilder, eventually, eventually_within};
 
 /// Returns a new public key and a token that it verifies.
 pub(crate) fn new_key(id: &str) -> (Value, String) {
@@ -86,4 +87,25 @@ fn file_is_reloaded_and_removed_keys_are_revoked() {
     publish(json!([key]));
     eventually("the cached token is rejected", || status(&broker, &old) == 401);
     assert_eq!(status(&broker, &new), 200);
+}
+
+#[test]
+#[ignore = "slow"]
+fn lasting_reload_error_degrades_the_broker_until_a_retry_succeeds() {
+    let dir = DataDir::empty();
+    let path = dir.root().join("keys.json");
+    let keys = json!({"keys": [new_key("old").0]}).to_string();
+    fs::write(&path, &keys).unwrap();
+    let broker = with_key_set(path.display()).set("JWT_JWKS_REFRESH_S", 86_400).start();
+    let wait_for = |expected: &str, gauge: f64| {
+        eventually_within(Duration::from_secs(90), expected, || {
+            broker.plain_client().get("/health").json()["status"] == expected
+        });
+        assert_eq!(broker.sample("queen_degraded"), gauge);
+    };
+    fs::remove_file(&path).unwrap();
+    assert_eq!(status(&broker, &new_key("new").1), 401);
+    wait_for("degraded", 1.0);
+    fs::write(&path, &keys).unwrap();
+    wait_for("healthy", 0.0);
 }

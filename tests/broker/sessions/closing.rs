@@ -120,7 +120,9 @@ fn only_silent_and_slow_clients_time_out() {
 
             let mut frozen = open();
             frozen.subscribe("frozen", credit(1));
+            frozen.serve("frozen", json!({}));
             eventually("the frozen client is disconnected", || !has_members(broker, "frozen"));
+            broker.wait_for_log("worker frozen");
             open().publish("idle", 1);
             assert_eq!(idle.join().unwrap(), [1]);
         });

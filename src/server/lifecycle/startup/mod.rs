@@ -27,6 +27,7 @@ use crate::monitoring::{Monitor, Sources};
 use crate::notifiers::CoreNotifiers;
 use crate::request::handler::HandlerParts;
 use crate::request::session_driver::SharedSessionState;
+use crate::status::StopProgress;
 use crate::{EngineHandle, ShardCore, Status};
 use queen_auth::{KeyStore, OriginPolicy, TokenVerifier};
 use queen_channel::{self as channel, MeshEndpoint};
@@ -116,6 +117,7 @@ fn serve_clients(
         UnixStream::pair().map_err(os_error("creating the shutdown socket"))?;
     let shutdown = Arc::clone(&shared.shutdown);
     let registry = Arc::clone(&shared.registry);
+    let status = Arc::clone(&shared.status);
     let cores = config.server.shards.into();
     let drain = Arc::new(Drain::new(cores, config.server.drain_timeout_ms, Arc::clone(&shutdown)));
     let parts = core_parts(config, shared, sockets, &stop, &drain);
@@ -139,11 +141,13 @@ fn serve_clients(
         let err = supervisor.join().expect("the supervisor panicked");
         return Err(shard_error(err.expect("only an error cancels the wait")));
     };
+    let timeout = Duration::from_millis(config.server.drain_timeout_ms);
+    let progress = status.stop.get_or_init(|| StopProgress::new(timeout));
     announce::stopping(signal);
     // Closing the socket pair tells every shard about the signal.
     drop((stop_sender, stop));
     let guard = start_watchdog(signals, &shutdown)?;
-    drain.wait_for_calls(|| registry.placement().peers().next().is_some());
+    drain.wait_for_calls(progress, || registry.placement().peers().next().is_some());
     if let Some(heartbeat) = &heartbeat {
         heartbeat.resign();
     }
@@ -318,6 +322,7 @@ fn start_monitor(config: &Config, shared: &Shared) -> io::Result<(MetricsRegistr
         messaging: Arc::clone(&shared.messaging),
         status: Arc::clone(&shared.status),
         queries: shared.queries.clone(),
+        tokens: shared.tokens.clone(),
         directories: database::directories(config),
         stall: config.durable.stall,
     };

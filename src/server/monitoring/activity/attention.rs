@@ -25,6 +25,7 @@ const PER_KIND_MAX: usize = 100;
 pub(super) enum Kind {
     Degraded,
     UnreachableBroker,
+    Stopping,
     Paused,
     FullBudget,
     LowDiskSpace,

@@ -132,7 +132,8 @@ impl ActivityPart {
             monitor.demand.record_view();
         }
         let is_attention = matches!(request.report, Report::Attention { .. });
-        let degraded_reason = is_attention.then(|| health::degraded_reason(view)).flatten();
+        let degraded_reason =
+            is_attention.then(|| health::degraded_reason(view, &view.status.get())).flatten();
         Ok(ActivityPart { broker, tenant, request, degraded_reason })
     }
 

@@ -13,6 +13,7 @@ use super::services::rules::ServiceProblem;
 use crate::monitoring::BrokerState;
 use crate::monitoring::backlog::FULL;
 use crate::monitoring::budgets::{self, BudgetUsage};
+use crate::status::StopProgress;
 use queen_durable::stats::sampler::{GroupState, TroubledGroup};
 use queen_types::{PartitionBacklog, PauseTarget, QUEUE_MODE_GROUP, QueueClass, TenantId};
 
@@ -352,6 +353,7 @@ pub(super) fn broker_items(
         let remedy = "Check PostgreSQL, the network and the broker's log.";
         items.push(Item::new(Kind::Degraded, Severity::Critical, cause, remedy));
     }
+    items.extend(broker.status.stop.get().map(|stop| stopping(id, stop)));
     let paused = Vec::from_iter(broker.paused().into_iter().map(PauseTarget::switch_name));
     if !paused.is_empty() {
         let cause = format!("Paused for all tenants: {}.", paused.join(", "));
@@ -404,6 +406,12 @@ pub(super) fn broker_items(
         items.push(Item::new(Kind::UnreachableBroker, Severity::Critical, cause, remedy));
     }
     items
+}
+
+fn stopping(broker_id: &str, stop: &StopProgress) -> Item {
+    let cause = format!("Broker {broker_id} is {}.", stop.describe());
+    let remedy = "It may reject new calls. Wait until it exits; SIGINT would interrupt the calls.";
+    Item::new(Kind::Stopping, Severity::Warning, cause, remedy)
 }
 
 pub(super) fn unreachable(broker_id: &str) -> Item {

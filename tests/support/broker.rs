@@ -323,7 +323,9 @@ impl Broker {
         loop {
             let exited = self.child.lock().unwrap().try_wait().expect("wait for child");
             if exited.is_some() || Instant::now() > deadline {
-                return Err(StartFailure { status: exited, output: self.output() });
+                // The output is complete only after `wait_for_exit`.
+                let status = exited.map(|_| self.wait_for_exit());
+                return Err(StartFailure { status, output: self.output() });
             }
             if self.is_healthy() {
                 return Ok(());

@@ -9,7 +9,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 
-use super::data_dir::{DataDir, open_nofollow};
+use super::data_dir::{DataDir, cluster_version, open_nofollow};
 use super::error::EmbeddedError;
 use super::wal_size::WalSize;
 
@@ -25,6 +25,11 @@ const TUNING: &str = "
 bgwriter_delay = 10ms
 bgwriter_lru_maxpages = 1000
 bgwriter_lru_multiplier = 4
+";
+
+/// Not part of [`TUNING`], so that existing clusters get it too. PostgreSQL 12 rejects it.
+const HIDE_PARAMETERS: &str = "# Keeps payloads and KV values out of logged statements.
+log_parameter_max_length = 0
 ";
 
 /// The end of [`TUNING`] up to 0.4.0, which would override the size that follows from the volume.
@@ -64,7 +69,12 @@ pub(super) fn write_sizes(
     wal_size: Option<WalSize>,
 ) -> io::Result<()> {
     let path = dir.cluster().join(MEMORY_FILE);
-    let settings = render_memory(total_bytes) + &wal_size.map(WalSize::render).unwrap_or_default();
+    let mut settings =
+        render_memory(total_bytes) + &wal_size.map(WalSize::render).unwrap_or_default();
+    let version = cluster_version(dir.path()).ok().flatten().and_then(|it| it.parse::<u32>().ok());
+    if version.is_some_and(|version| version >= 13) {
+        settings.push_str(HIDE_PARAMETERS);
+    }
     if read(&path).ok().as_ref() != Some(&settings) {
         replace(dir, &path, &settings)?;
     }

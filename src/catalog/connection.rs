@@ -50,6 +50,11 @@ impl CatalogStore {
         prepared.map(CatalogStore)
     }
 
+    /// Whether the connection must be replaced; see [`Session::is_closed`].
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.is_closed()
+    }
+
     /// Returns the changes since revision `known`, if any, or the whole catalog if it is `None`.
     /// `keep_waiting` is called periodically, and aborts the call by returning `false`.
     pub fn changes(

@@ -124,17 +124,29 @@ impl<S: Shards> Catalog<S> {
             self.store = None;
             self.backoff = Backoff::new(Instant::now());
         }
-        if self.store.is_none()
-            && self.backoff.is_over(Instant::now())
-            && !self.shutdown.is_cancelled()
-            && let Err(err) = self.connect(&target)
-        {
-            self.set_unavailable(err.to_string());
-            self.backoff.failed(Instant::now());
+        // A lost connection has been dropped already, so this is one that cannot write.
+        let is_read_only = self.store.as_ref().is_some_and(CatalogStore::is_closed);
+        let is_due = self.backoff.is_over(Instant::now()) && !self.shutdown.is_cancelled();
+        if !is_due || (self.store.is_some() && !is_read_only) {
+            return;
+        }
+        match self.connect(&target) {
+            // Health stays degraded until `maintain` has written on the new connection.
+            Ok(()) if is_read_only => self.backoff.failed(Instant::now()),
+            Ok(()) => {
+                self.backoff = Backoff::new(Instant::now());
+                self.config.status.connection.set_connected();
+                self.save_switches();
+            }
+            Err(err) => {
+                self.set_unavailable(err.to_string());
+                self.backoff.failed(Instant::now());
+            }
         }
     }
 
     fn connect(&mut self, target: &ConnectOptions) -> Result<(), DbError> {
+        self.store = None;
         let keep_waiting = &mut || self.queue.keep_waiting(&self.shutdown);
         let config = &self.config;
         let session = Session::open(target, &config.rules, keep_waiting)?;
@@ -145,11 +157,8 @@ impl<S: Shards> Catalog<S> {
         self.collect_expired();
         self.expired.clear();
         self.sync()?;
-        self.backoff = Backoff::new(Instant::now());
         self.queue.unavailable = None;
         self.queue.shards.on_loaded();
-        self.config.status.connection.set_connected();
-        self.save_switches();
         Ok(())
     }
 

@@ -147,15 +147,16 @@ impl<S: Shards> Catalog<S> {
         Ok(())
     }
 
-    /// Handles a transient error. Catalog writes are idempotent, so a batch that lost
-    /// its connection is retried once.
+    /// Handles a transient error. Catalog writes are idempotent, so a batch whose connection is lost
+    /// or read-only is retried once.
     fn retry_or_reject(&mut self, batch: Vec<CatalogRequest>, err: DbError, started: Instant) {
         let reason = err.to_string();
         let connection_lost = !matches!(err, DbError::Statement { .. });
+        let needs_connection = connection_lost || err.is_read_only();
         self.handle_error(err);
         let may_retry =
             started.elapsed() < RETRY_WINDOW && batch.iter().all(|request| !request.is_retry);
-        if connection_lost && may_retry {
+        if needs_connection && may_retry {
             return self.queue.retry(batch);
         }
         let outcome_unknown = connection_lost && batch.iter().any(|request| request.op.is_write());

@@ -48,6 +48,15 @@ impl DbError {
         matches!(self, DbError::Statement { sqlstate: Some(SqlState::DISK_FULL), .. })
     }
 
+    /// Whether the statement failed because its session cannot write. A session keeps the default
+    /// that it started with, so only a new one can tell whether that has ended.
+    pub fn is_read_only(&self) -> bool {
+        matches!(
+            self,
+            DbError::Statement { sqlstate: Some(SqlState::READ_ONLY_SQL_TRANSACTION), .. }
+        )
+    }
+
     pub fn connection(reason: impl Into<String>) -> DbError {
         let reason = reason.into();
         DbError::Connection { reason }

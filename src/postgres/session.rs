@@ -47,6 +47,8 @@ pub struct Session<S = ()> {
     statements: S,
     /// Set by the first connection error.
     close_reason: Option<String>,
+    /// Set by the first error that [`DbError::is_read_only`].
+    is_read_only: bool,
 }
 
 /// A runtime whose drop does not wait for blocking tasks, because a DNS lookup can hang.
@@ -81,7 +83,13 @@ impl Session {
             .map_err(|err| DbError::connection(format!("failed to create a runtime: {err}")))?;
         let connection = runtime.block_on(open(options, rules, schema, keep_waiting));
         let runtime = BackgroundRuntime(Some(runtime));
-        Ok(Session { runtime, connection: connection?, statements: (), close_reason: None })
+        Ok(Session {
+            runtime,
+            connection: connection?,
+            statements: (),
+            close_reason: None,
+            is_read_only: false,
+        })
     }
 
     /// Moves this session's endpoint to the front, so that further connections do not wait for the
@@ -106,14 +114,15 @@ impl Session {
             connection: self.connection,
             statements,
             close_reason: None,
+            is_read_only: self.is_read_only,
         })
     }
 }
 
 impl<S> Session<S> {
-    /// Whether an error has made the session unusable.
+    /// Whether an error has shown that the session must be replaced: it is lost, or cannot write.
     pub fn is_closed(&self) -> bool {
-        self.close_reason.is_some()
+        self.close_reason.is_some() || self.is_read_only
     }
 
     /// Runs `work` in a transaction, committing on success and rolling back on error.
@@ -196,6 +205,7 @@ impl<S> Session<S> {
         if let Err(DbError::Connection { reason }) = &outcome {
             self.close_reason = Some(reason.clone());
         }
+        self.is_read_only |= outcome.as_ref().is_err_and(DbError::is_read_only);
         outcome
     }
 }

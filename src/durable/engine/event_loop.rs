@@ -204,6 +204,12 @@ impl Engine {
     pub(super) fn handle_error(&mut self, error: DbError) {
         self.disk.record(&error, &self.config.status.connection);
         match &error {
+            // `follow_role` reconnects. Other threads keep reading from the server meanwhile.
+            DbError::Statement { reason, .. } if error.is_read_only() => {
+                self.end_term(&error);
+                self.storage = None;
+                self.config.status.connection.write_failed(reason);
+            }
             // Health stays degraded until a commit succeeds.
             DbError::Statement { reason, .. } => self.config.status.connection.write_failed(reason),
             DbError::Fenced => self.end_term(&error),

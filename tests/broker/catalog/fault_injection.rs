@@ -294,7 +294,6 @@ fn read_only_database_reports_degraded() {
         for statement in ["SET default_transaction_read_only = off", &reset] {
             client.batch_execute(statement).expect("disable read-only mode");
         }
-        terminate_sessions(database);
     });
 }
 

@@ -224,6 +224,13 @@ fn read_only_database_errors_are_retryable() {
     retryable_error(session.store(&[declare("a", "{}")], TIMEOUT));
     retryable_error(session.probe_write(TIMEOUT));
     assert_eq!(declared(&mut session), []);
+
+    // Workers and retention replace a session that reports this.
+    let mut session = database.try_open().expect("open session");
+    let write = session.write(TIMEOUT, async |client, ()| {
+        client.batch_execute("UPDATE queen.revision SET purged = purged").await
+    });
+    assert!(!write.unwrap_err().outcome_unknown() && session.is_closed());
 }
 
 #[test]

@@ -111,34 +111,33 @@ impl Loader {
             reason: format!("{cause} (for an external server, set DATABASE_URL or PG_HOST)"),
             is_intended: !settings.durable.durable,
         };
-        let mut pg_settings = [&SERVER_SETTINGS[..], &TLS_SETTINGS].concat();
         if !settings.durable.durable {
-            pg_settings.insert(0, "DATABASE_URL");
+            let pg_settings = [&["DATABASE_URL"][..], &SERVER_SETTINGS, &TLS_SETTINGS].concat();
             self.warn_ignored("QUEEN_DURABLE is off", &pg_settings);
             let unused = [group_names::<DurableArgs>(), group_names::<StateArgs>()].concat();
             self.ignore_invalid("QUEEN_DURABLE is off", &unused);
             return disabled("QUEEN_DURABLE is off; turn it on to enable durable queues");
         }
-        if let Some(url) = &settings.postgres.database_url {
-            self.warn_ignored("DATABASE_URL is set", &pg_settings);
+        let args = &settings.postgres;
+        if let Some(url) = &args.database_url {
+            self.warn_ignored("DATABASE_URL is set", &SERVER_SETTINGS);
             return DatabaseChoice::Server(ConnectSettings {
                 database_url: Some(url.expose().to_owned()),
-                ..ConnectSettings::default()
+                ..self.tls_settings(args)
             });
         }
         if SERVER_SETTINGS.iter().any(|name| self.is_set(name)) {
-            if self.is_set("PG_SSLMODE") {
-                self.ignore_invalid(
-                    "PG_SSLMODE is set",
-                    &["PG_USE_SSL", "PG_SSL_REJECT_UNAUTHORIZED"],
-                );
-            } else if !settings.postgres.pg_use_ssl {
-                self.ignore_invalid("PG_USE_SSL is off", &["PG_SSL_REJECT_UNAUTHORIZED"]);
-            }
-            if let Some(password) = &settings.postgres.pg_password {
+            if let Some(password) = &args.pg_password {
                 self.warnings.extend(padding_warning("PG_PASSWORD", password.expose()));
             }
-            return DatabaseChoice::Server(server_settings(&settings.postgres));
+            return DatabaseChoice::Server(ConnectSettings {
+                host: args.pg_host.clone(),
+                port: args.pg_port.map(|port| port.to_string()),
+                user: args.pg_user.clone(),
+                password: args.pg_password.as_ref().map(|secret| secret.expose().to_owned()),
+                database: args.pg_database.clone(),
+                ..self.tls_settings(args)
+            });
         }
         self.warn_ignored("no external server is configured", &TLS_SETTINGS);
         match (host.has_postgres)(settings.durable.pg_bin.as_deref()) {
@@ -154,6 +153,27 @@ impl Loader {
         }
     }
 
+    /// Collects the TLS settings, translating the switches to a libpq `sslmode`.
+    fn tls_settings(&mut self, args: &PostgresArgs) -> ConnectSettings {
+        // libpq's variable may be meant for other programs, so it yields to `PG_USE_SSL`.
+        let has_own_mode = self.is_set("PG_SSLMODE") && self.source("PG_SSLMODE") != "PGSSLMODE";
+        if has_own_mode {
+            self.ignore_invalid("PG_SSLMODE is set", &["PG_USE_SSL", "PG_SSL_REJECT_UNAUTHORIZED"]);
+        } else if !args.pg_use_ssl {
+            self.ignore_invalid("PG_USE_SSL is off", &["PG_SSL_REJECT_UNAUTHORIZED"]);
+        }
+        let mut ssl_root_cert = args.pg_sslrootcert.clone();
+        let ssl_mode = if has_own_mode || !args.pg_use_ssl {
+            args.pg_sslmode.clone()
+        } else if args.pg_ssl_reject_unauthorized {
+            ssl_root_cert.get_or_insert_with(|| "system".to_owned());
+            Some("verify-full".to_owned())
+        } else {
+            Some("require".to_owned())
+        };
+        ConnectSettings { ssl_mode, ssl_root_cert, ..ConnectSettings::default() }
+    }
+
     /// Decides whether a tenant needs a grant (a permission with quotas) to use ephemeral queues.
     /// Grants are stored in the database, so requiring them without one would reject every tenant.
     pub(super) fn require_grant(&mut self, args: &TenancyArgs, database: &DatabaseChoice) -> bool {
@@ -167,29 +187,6 @@ impl Loader {
             ));
         }
         false
-    }
-}
-
-/// Collects the `PG_*` settings, translating the TLS switches to a libpq `sslmode`.
-fn server_settings(args: &PostgresArgs) -> ConnectSettings {
-    let mut ssl_root_cert = args.pg_sslrootcert.clone();
-    let ssl_mode = match args.pg_sslmode.as_deref() {
-        None if args.pg_use_ssl && args.pg_ssl_reject_unauthorized => {
-            ssl_root_cert.get_or_insert_with(|| "system".to_owned());
-            Some("verify-full")
-        }
-        None if args.pg_use_ssl => Some("require"),
-        mode => mode,
-    };
-    ConnectSettings {
-        database_url: None,
-        host: args.pg_host.clone(),
-        port: args.pg_port.map(|port| port.to_string()),
-        user: args.pg_user.clone(),
-        password: args.pg_password.as_ref().map(|secret| secret.expose().to_owned()),
-        database: args.pg_database.clone(),
-        ssl_mode: ssl_mode.map(str::to_owned),
-        ssl_root_cert,
     }
 }
 
@@ -245,6 +242,7 @@ mod tests {
             (("PG_SSL_ROOT_CERT", "/ca"), "verify-full", Some("/ca")),
             (("PG_SSL_REJECT_UNAUTHORIZED", "no"), "require", None),
             (("PG_SSLMODE", "verify-ca"), "verify-ca", None),
+            (("PGSSLMODE", "disable"), "verify-full", Some("system")),
         ] {
             let settings = server(load(&[("PG_DB", "x"), ("PG_USE_SSL", "true"), extra], true));
             assert_eq!(settings.database.as_deref(), Some("x"));
@@ -350,9 +348,10 @@ mod tests {
             ("PG_SSLMODE", "require"),
         ];
         let config = load(&all, true);
-        assert_eq!(config.warnings, ["DATABASE_URL is set: PG_PASSWORD, PG_SSLMODE are ignored"]);
+        assert_eq!(config.warnings, ["DATABASE_URL is set: PG_PASSWORD is ignored"]);
         let expected = ConnectSettings {
             database_url: Some("postgres://a:hunter2@h/d".to_owned()),
+            ssl_mode: Some("require".to_owned()),
             ..ConnectSettings::default()
         };
         assert_eq!(server(config), expected);

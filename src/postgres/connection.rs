@@ -144,18 +144,25 @@ struct AttemptError {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
-    /// The server or the TLS handshake rejected the attempt, so another transport may work.
+    /// The server rejected the attempt, or the TLS handshake broke off. Another transport may work.
     Rejection,
+    /// The server does not support TLS, or its certificate is not trusted.
+    UnusableTls,
     Timeout,
     Other,
 }
 
 /// Connects to the first endpoint that works. The error lists the failure at each endpoint. Clients
 /// and `/health` show it, so it contains no address.
-pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, String> {
+///
+/// # Errors
+/// [`DbError::Incompatible`] if no host meets the default TLS mode, so that a broker whose settings
+/// need a change does not start. Otherwise [`DbError::Connection`].
+pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, DbError> {
     let limit = options.limit.current();
     let mut errors = Vec::new();
     let mut have_all_timed_out = true;
+    let mut unverified_hosts = 0;
     for endpoint in &options.endpoints {
         let start = Instant::now();
         let AttemptError { message, cause } = match connect_to(options, endpoint, limit).await {
@@ -166,6 +173,9 @@ pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, Stri
             Err(error) => error,
         };
         have_all_timed_out &= cause == Cause::Timeout;
+        if cause == Cause::UnusableTls && options.is_verified_by_default(endpoint) {
+            unverified_hosts += 1;
+        }
         errors.push(match options.endpoints.len() {
             1 => message,
             _ => format!("host {}: {message}", endpoint.number),
@@ -175,7 +185,12 @@ pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, Stri
     if have_all_timed_out {
         options.limit.on_timeout(limit);
     }
-    Err(format!("cannot connect to PostgreSQL: {}", errors.join("; ")))
+    errors.extend(options.tls_remedy().filter(|_| unverified_hosts > 0).map(str::to_owned));
+    let reason = format!("cannot connect to PostgreSQL: {}", errors.join("; "));
+    if unverified_hosts == options.endpoints.len() {
+        return Err(DbError::incompatible(reason));
+    }
+    Err(DbError::connection(reason))
 }
 
 async fn connect_to(
@@ -185,7 +200,7 @@ async fn connect_to(
 ) -> Result<Connection, AttemptError> {
     let mut errors: Vec<String> = Vec::new();
     let mut cause = Cause::Other;
-    for &transport in transports(options.tls.mode, endpoint) {
+    for &transport in transports(options.tls_for(endpoint).mode, endpoint) {
         match try_connect(options, endpoint, transport, limit).await {
             Ok(connection) => {
                 if let (Transport::Plain, Some(reason)) = (transport, errors.first()) {
@@ -196,7 +211,7 @@ async fn connect_to(
             Err(failure) => {
                 errors.push(failure.message);
                 cause = failure.cause;
-                if cause != Cause::Rejection {
+                if !matches!(cause, Cause::Rejection | Cause::UnusableTls) {
                     break;
                 }
             }
@@ -218,7 +233,7 @@ async fn try_connect(
         Transport::Plain => None,
         Transport::Tls | Transport::TlsOrPlain => Some(
             options
-                .tls
+                .tls_for(endpoint)
                 .connector()
                 .map_err(|message| AttemptError { message, cause: Cause::Other })?,
         ),
@@ -258,9 +273,13 @@ async fn try_connect(
 /// The driver reveals a TLS error only by its wording, which `ssl_modes_match_libpq` tests.
 fn cause_of(err: &Error) -> Cause {
     let source = std::error::Error::source(err).and_then(|source| source.downcast_ref());
-    if source.is_some_and(|source: &io::Error| source.kind() == io::ErrorKind::TimedOut) {
+    let kind = source.map(io::Error::kind);
+    let is_tls = err.as_db_error().is_none() && err.to_string().contains("TLS");
+    if kind == Some(io::ErrorKind::TimedOut) {
         Cause::Timeout
-    } else if err.as_db_error().is_some() || err.to_string().contains("TLS") {
+    } else if is_tls && kind.is_none_or(|kind| kind == io::ErrorKind::InvalidData) {
+        Cause::UnusableTls
+    } else if is_tls || err.as_db_error().is_some() {
         Cause::Rejection
     } else {
         Cause::Other

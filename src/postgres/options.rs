@@ -29,6 +29,10 @@ const ROOT_CERTIFICATE: &str = ".postgresql/root.crt";
 const CLIENT_CERTIFICATE: &str = ".postgresql/postgresql.crt";
 const CLIENT_KEY: &str = ".postgresql/postgresql.key";
 
+const TLS_REMEDY: &str = "a remote host needs verified TLS by default; set sslrootcert to the \
+    certificate of its CA, sslmode=require to encrypt without verifying, or sslmode=disable for \
+    plain text (in DATABASE_URL, or as PG_SSLROOTCERT and PG_SSLMODE)";
+
 /// One entry of the host list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
@@ -45,6 +49,16 @@ impl Endpoint {
     pub fn is_socket(&self) -> bool {
         self.host.starts_with('/') && self.address.is_none()
     }
+
+    /// Whether this is a socket or loopback. Names are not resolved, so DNS cannot turn TLS off.
+    fn is_local(&self) -> bool {
+        if let Some(address) = self.address.or_else(|| self.host.parse().ok()) {
+            return address.to_canonical().is_loopback();
+        }
+        // RFC 6761 reserves this domain for loopback.
+        let domain = self.host.trim_end_matches('.').rsplit('.').next();
+        self.is_socket() || domain.is_some_and(|it| it.eq_ignore_ascii_case("localhost"))
+    }
 }
 
 /// Endpoints in failover order, credentials and TLS options. `Debug` shows none of them.
@@ -52,10 +66,17 @@ impl Endpoint {
 #[debug("ConnectOptions {{ .. }}")]
 pub struct ConnectOptions {
     pub endpoints: Vec<Endpoint>,
-    pub tls: TlsOptions,
+    tls: TlsPolicy,
     pub(crate) limit: ConnectLimit,
     /// The driver settings that all endpoints share, such as the credentials.
     config: Config,
+}
+
+/// The two differ only if no `sslmode` is configured.
+#[derive(Clone)]
+struct TlsPolicy {
+    local: TlsOptions,
+    remote: TlsOptions,
 }
 
 impl ConnectOptions {
@@ -74,16 +95,50 @@ impl ConnectOptions {
         if !parser.errors.is_empty() {
             return Err(parser.errors);
         }
-        if over_network && tls.mode != SslMode::Disable {
-            tls.connector().map_err(|err| vec![format!("TLS to PostgreSQL: {err}")])?;
+        let options = ConnectOptions { endpoints, tls, limit, config };
+        for part in options.split_by_tls() {
+            let tls = part.tls_for(&part.endpoints[0]);
+            if tls.mode != SslMode::Disable
+                && !part.endpoints.iter().all(Endpoint::is_socket)
+                && let Err(err) = tls.connector()
+            {
+                let remedy = part.tls_remedy().map(|it| format!("; {it}")).unwrap_or_default();
+                return Err(vec![format!("TLS to PostgreSQL: {err}{remedy}")]);
+            }
         }
-        Ok(ConnectOptions { endpoints, tls, limit, config })
+        Ok(options)
+    }
+
+    pub(crate) fn tls_for(&self, endpoint: &Endpoint) -> &TlsOptions {
+        if endpoint.is_local() { &self.tls.local } else { &self.tls.remote }
+    }
+
+    /// Whether TLS to `endpoint` is verified only because that is the default.
+    pub(crate) fn is_verified_by_default(&self, endpoint: &Endpoint) -> bool {
+        *self.tls_for(endpoint) != self.tls.local
+    }
+
+    /// The advice for a TLS failure, if a host is verified only by default.
+    pub fn tls_remedy(&self) -> Option<&'static str> {
+        self.endpoints.iter().any(|it| self.is_verified_by_default(it)).then_some(TLS_REMEDY)
+    }
+
+    pub fn uses_system_roots(&self) -> bool {
+        self.endpoints.iter().any(|endpoint| self.tls_for(endpoint).roots == Roots::System)
+    }
+
+    /// Divides the hosts, in order, into lists that each have one `sslmode`.
+    pub fn split_by_tls(&self) -> Vec<ConnectOptions> {
+        let lists = self.endpoints.chunk_by(|one, next| self.tls_for(one) == self.tls_for(next));
+        lists.map(|list| ConnectOptions { endpoints: list.to_vec(), ..self.clone() }).collect()
     }
 
     /// Options for the Unix socket of the embedded server.
     pub fn for_embedded(address: &Address) -> ConnectOptions {
         let mut config = base_config();
         config.user(address.user).dbname(address.database);
+        let tls =
+            TlsOptions { mode: SslMode::Disable, roots: Roots::Unverified, client_cert: None };
         ConnectOptions {
             endpoints: vec![Endpoint {
                 number: 1,
@@ -91,21 +146,24 @@ impl ConnectOptions {
                 address: None,
                 port: address.port,
             }],
-            tls: TlsOptions { mode: SslMode::Disable, roots: Roots::Unverified, client_cert: None },
+            tls: TlsPolicy { local: tls.clone(), remote: tls },
             limit: ConnectLimit::new(None),
             config,
         }
     }
 
     /// Returns these options as environment variables for PostgreSQL's own tools. Unlike
-    /// command-line arguments, variables do not expose the password to other users.
+    /// command-line arguments, variables do not expose the password to other users. libpq has one
+    /// `sslmode` for all hosts, so the strictest applies; see [`Self::split_by_tls`].
     pub fn libpq_environment(&self) -> Vec<(&'static str, String)> {
+        let is_local = self.endpoints.iter().all(Endpoint::is_local);
+        let tls = if is_local { &self.tls.local } else { &self.tls.remote };
         let list = |part: fn(&Endpoint) -> String| {
             Some(Vec::from_iter(self.endpoints.iter().map(part)).join(","))
         };
-        let (certificate, key) = self.tls.client_cert.clone().unzip();
+        let (certificate, key) = tls.client_cert.clone().unzip();
         let text = |path: PathBuf| path.display().to_string();
-        let roots = match &self.tls.roots {
+        let roots = match &tls.roots {
             Roots::Unverified => None,
             Roots::File(path) => Some(text(path.clone())),
             Roots::System => Some("system".to_owned()),
@@ -131,7 +189,7 @@ impl ConnectOptions {
             ("PGOPTIONS", self.config.get_options().map(Into::into)),
             ("PGCHANNELBINDING", channel_binding.map(Into::into)),
             ("PGTARGETSESSIONATTRS", Some("read-write".to_owned())),
-            ("PGSSLMODE", Some(self.tls.mode.to_string())),
+            ("PGSSLMODE", Some(tls.mode.to_string())),
             ("PGSSLROOTCERT", roots),
             ("PGSSLCERT", certificate.map(text)),
             ("PGSSLKEY", key.map(text)),
@@ -166,6 +224,12 @@ fn base_config() -> Config {
 struct SettingValue {
     setting: &'static str,
     value: String,
+}
+
+impl SettingValue {
+    fn is_from_url(&self) -> bool {
+        self.setting == "DATABASE_URL"
+    }
 }
 
 /// Consumes parameters one by one, collecting all errors.
@@ -286,38 +350,62 @@ impl<'a> OptionsParser<'a> {
         ports.unwrap_or_default()
     }
 
-    fn tls(&mut self, over_network: bool) -> TlsOptions {
+    fn tls(&mut self, over_network: bool) -> TlsPolicy {
         let settings = self.settings;
         let roots = self.resolve("sslrootcert", "PG_SSLROOTCERT", &settings.ssl_root_cert);
-        let is_system = roots.as_ref().is_some_and(|input| input.value == "system");
-        let mode = match self.resolve("sslmode", "PG_SSLMODE", &settings.ssl_mode) {
-            None if is_system => SslMode::VerifyFull,
-            None => SslMode::Prefer,
-            Some(input) => input.value.parse().unwrap_or_else(|_| {
-                self.errors.push(format!(
-                    "{}: sslmode must be disable, allow, prefer, require, verify-ca or verify-full",
-                    input.setting
-                ));
-                SslMode::VerifyFull
-            }),
+        let mode = self.resolve("sslmode", "PG_SSLMODE", &settings.ssl_mode);
+        let is_system = |input: &SettingValue| input.value == "system";
+        // `system` implies `verify-full`. If the URL and a setting disagree on that, the URL wins.
+        let (roots, mode) = match (roots, mode) {
+            (Some(roots), Some(mode)) if is_system(&roots) && mode.value != "verify-full" => {
+                match (roots.is_from_url(), mode.is_from_url()) {
+                    (true, false) => (Some(roots), None),
+                    (false, true) => (None, Some(mode)),
+                    _ => {
+                        let text = "sslrootcert=system requires sslmode=verify-full, because \
+                                    anyone can obtain a publicly trusted certificate";
+                        self.errors.push(text.to_owned());
+                        (Some(roots), Some(mode))
+                    }
+                }
+            }
+            other => other,
         };
-        if is_system && mode != SslMode::VerifyFull {
-            let text = "sslrootcert=system requires sslmode=verify-full, because anyone can obtain \
-                        a publicly trusted certificate";
-            self.errors.push(text.to_owned());
-        }
         let roots = match roots {
-            Some(_) if is_system => Roots::System,
+            Some(input) if is_system(&input) => Roots::System,
             Some(input) => Roots::File(PathBuf::from(input.value)),
             None => home_file(ROOT_CERTIFICATE).map_or(Roots::Unverified, Roots::File),
         };
-        if over_network && mode >= SslMode::VerifyCa && roots == Roots::Unverified {
-            let text = "this sslmode needs root certificates; set PG_SSLROOTCERT (or sslrootcert) \
-                        to a file or to `system`";
+        let mode = match mode {
+            Some(input) => Some(self.ssl_mode(&input)),
+            None => (roots == Roots::System).then_some(SslMode::VerifyFull),
+        };
+        if over_network && mode == Some(SslMode::VerifyCa) && roots == Roots::Unverified {
+            let text = "sslmode=verify-ca needs root certificates; set PG_SSLROOTCERT (or \
+                        sslrootcert) to a file";
             self.errors.push(text.to_owned());
         }
         let client_cert = self.client_certificate();
-        TlsOptions { mode, roots, client_cert }
+        let with_default = |default| {
+            let mode = mode.unwrap_or(default);
+            let lacks_roots = mode == SslMode::VerifyFull && roots == Roots::Unverified;
+            let roots = if lacks_roots { Roots::System } else { roots.clone() };
+            TlsOptions { mode, roots, client_cert: client_cert.clone() }
+        };
+        TlsPolicy {
+            local: with_default(SslMode::Prefer),
+            remote: with_default(SslMode::VerifyFull),
+        }
+    }
+
+    fn ssl_mode(&mut self, input: &SettingValue) -> SslMode {
+        input.value.parse().unwrap_or_else(|_| {
+            self.errors.push(format!(
+                "{}: sslmode must be disable, allow, prefer, require, verify-ca or verify-full",
+                input.setting
+            ));
+            SslMode::VerifyFull
+        })
     }
 
     fn client_certificate(&mut self) -> Option<(PathBuf, PathBuf)> {
@@ -438,12 +526,43 @@ mod tests {
         assert_eq!(hosts(&options), "localhost:5432");
         assert_eq!(options.config.get_user(), Some("postgres"));
         assert_eq!(options.config.get_dbname(), Some("postgres"));
-        assert_eq!(options.tls.mode, SslMode::Prefer);
+        assert_eq!(options.tls_for(&options.endpoints[0]).mode, SslMode::Prefer);
+    }
+
+    fn modes(settings: &ConnectSettings) -> Vec<SslMode> {
+        let mut parser = OptionsParser::new(settings);
+        let (endpoints, tls) = (parser.endpoints(), parser.tls(true));
+        assert_eq!(parser.errors, [""; 0]);
+        let mode = |it: &Endpoint| if it.is_local() { tls.local.mode } else { tls.remote.mode };
+        endpoints.iter().map(mode).collect()
+    }
+
+    #[test]
+    fn only_remote_hosts_are_verified_by_default() {
+        let local = "host=/tmp,LocalHost.,a.localhost,127.0.0.9,::1,::ffff:127.0.0.1";
+        assert_eq!(modes(&from_url(local)), [SslMode::Prefer; 6]);
+        let remote = "host=db,localhost.example,notlocalhost,127.0.0.1.example,192.0.2.1";
+        assert_eq!(modes(&from_url(remote)), [SslMode::VerifyFull; 5]);
+        let addresses = from_url("host=db,localhost hostaddr=127.0.0.1,192.0.2.1");
+        assert_eq!(modes(&addresses), [SslMode::Prefer, SslMode::VerifyFull]);
+    }
+
+    #[test]
+    fn url_overrides_the_tls_settings() {
+        for (url, mode, roots, expected) in [
+            ("host=db", "require", "", SslMode::Require),
+            ("host=db sslmode=disable", "verify-full", "system", SslMode::Disable),
+            ("host=db sslrootcert=system", "require", "", SslMode::VerifyFull),
+        ] {
+            let (ssl_mode, ssl_root_cert) = (Some(mode.to_owned()), Some(roots.to_owned()));
+            let settings = ConnectSettings { ssl_mode, ssl_root_cert, ..from_url(url) };
+            assert_eq!(modes(&settings), [expected], "{url}");
+        }
     }
 
     #[test]
     fn libpq_environment_has_channel_binding_and_options() {
-        let url = "postgres://ada@db.example?channel_binding=require&options=-c%20role%3Dx";
+        let url = "postgres://ada@localhost?channel_binding=require&options=-c%20role%3Dx";
         let variables = parse(&from_url(url)).libpq_environment();
         for (name, value) in [("PGCHANNELBINDING", "require"), ("PGOPTIONS", "-c role=x")] {
             assert!(variables.contains(&(name, value.to_owned())), "{name}");
@@ -457,7 +576,7 @@ mod tests {
             port: Some("7".to_owned()),
             password: Some("secret".to_owned()),
             database: Some("d".to_owned()),
-            ..from_url("postgres://ada@db.example")
+            ..from_url("postgres://ada@db.example?sslmode=disable")
         };
         let options = parse(&settings);
         assert_eq!(hosts(&options), "db.example:7");
@@ -524,7 +643,7 @@ mod tests {
     #[test]
     fn accepts_ignored_parameters() {
         parse(&from_url(
-            "postgres://h/d?connect_timeout=10&application_name=x&keepalives=1&gssencmode=disable&sslsni=1",
+            "postgres://localhost/d?connect_timeout=10&application_name=x&keepalives=1&gssencmode=disable&sslsni=1",
         ));
     }
 }

@@ -18,7 +18,7 @@ pub(super) async fn reject_pooler(
 ) -> Result<(), DbError> {
     let mut options = options.clone();
     options.endpoints = vec![first.endpoint.clone()];
-    let second = connect(&options).await.map_err(DbError::connection)?;
+    let second = connect(&options).await?;
     let clients = [&first.client, &second.client];
     let mut pids = [None, None];
     // Querying the first connection twice in a row also detects a pooler that alternates between

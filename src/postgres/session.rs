@@ -251,9 +251,7 @@ async fn open(
             }
         })
     };
-    let connection = connected
-        .map_err(|err| wait_error(err, "connection setup"))?
-        .map_err(DbError::connection)?;
+    let connection = connected.map_err(|err| wait_error(err, "connection setup"))??;
     let client = &connection.client;
     // The check for a pooler opens a second connection.
     let connect_limit = if rules.detect_pooler { options.limit.current() } else { Duration::ZERO };

@@ -15,7 +15,7 @@ use queen_tls::{
 /// libpq's `sslmode`, ordered from weakest to strictest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "kebab-case")]
-pub enum SslMode {
+pub(crate) enum SslMode {
     Disable,
     Allow,
     Prefer,
@@ -34,8 +34,8 @@ pub(crate) enum Roots {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsOptions {
-    pub mode: SslMode,
+pub(crate) struct TlsOptions {
+    pub(crate) mode: SslMode,
     pub(crate) roots: Roots,
     /// Paths of the client certificate and its private key.
     pub(crate) client_cert: Option<(PathBuf, PathBuf)>,
@@ -73,7 +73,8 @@ impl TlsOptions {
             Roots::System => {
                 let found = pem::system_certificates();
                 if found.is_empty() {
-                    let text = "the system trust store is empty (sslrootcert=system)";
+                    let text =
+                        "the system trust store is empty; install the package ca-certificates";
                     return Err(text.to_owned());
                 }
                 Ok(Some(found))

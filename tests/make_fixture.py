@@ -32,7 +32,9 @@ def save(broker, fixture):
     # Only psql understands the commands that start with a backslash.
     lines = (line for line in dump.splitlines(keepends=True) if not line.startswith(("\\restrict", "\\unrestrict")))
     (fixture / "database.sql").write_text("".join(lines))
-    shutil.copytree(broker.spool_dir, fixture / "spool", ignore=shutil.ignore_patterns("lock"))
+    # The tests replay it into an external database.
+    ignored = shutil.ignore_patterns("lock", "uses-embedded-database")
+    shutil.copytree(broker.spool_dir, fixture / "spool", ignore=ignored)
     # The prototype has no command for backups.
     if broker.schema_version() > 0:
         subprocess.check_call([broker.executable, "backup", fixture / "backup.dump"], env=broker.env)

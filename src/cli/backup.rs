@@ -2,40 +2,24 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, Write};
-use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::path::Path;
+use std::process::{Command, Stdio};
 
 use indicatif::HumanBytes;
 use rustix::event::PollFlags;
 
-use super::backup_tools::InstalledTools;
-use super::signals::Signals;
-use super::{CliError, CliResult, output};
-use queen_config::{Config, DatabaseChoice};
-use queen_postgres::{
-    ClientTools, ConnectOptions, EmbeddedError, EmbeddedPostgres, address_in, hide_quoted,
-    lacks_cluster,
-};
-use queen_server::startup::{connect_options, embedded_config};
+use super::backup_database::{Access, Database};
+use super::backup_tools::{InstalledTools, Tool, failed};
+use super::{CliResult, output};
+use queen_config::Config;
 
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time to clean up after a signal, which includes stopping the server.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(90);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Skips the ids and KV versions that may have been issued after the backup was taken.
 const ADVANCE_IDS_SQL: &str = "SELECT queen.advance_ids()";
 /// The first bytes of a dump.
 const DUMP_MAGIC: &[u8] = b"PGDMP";
 /// The major version that added `transaction_timeout`, which its `pg_restore` always sets.
 const TRANSACTION_TIMEOUT_VERSION: u32 = 17;
-/// Variables of libpq that the broker ignores, and that could lead the tools to another server or
-/// database. The user is the default database, and proxies route by options and by SNI.
-const IGNORED_VARIABLES: [&str; 6] =
-    ["PGSERVICE", "PGDATABASE", "PGUSER", "PGLOADBALANCEHOSTS", "PGOPTIONS", "PGSSLSNI"];
 
 /// Dumps the `queen` schema to `<path>.partial`, and renames that to `path` once it is complete and
 /// on disk.
@@ -46,8 +30,8 @@ pub(super) fn backup(config: &Config, path: &Path) -> CliResult {
     };
     check_unused()?;
     let installed = InstalledTools::find(config)?;
-    let database = Database::open(config, false)?;
-    let tools = installed.for_backup(database.version(installed.newest())?)?;
+    let database = Database::open(config, Access::Backup, installed.newest())?;
+    let tools = installed.for_backup(database.version)?;
     let source = database.name(tools)?;
     let mut partial = std::path::absolute(path)?;
     partial.as_mut_os_string().push(".partial");
@@ -111,8 +95,8 @@ pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
     let file = File::open(path)
         .map_err(|error| failed(format!("cannot open {}: {error}", path.display())))?;
     let installed = InstalledTools::find(config)?;
-    let database = Database::open(config, true)?;
-    let server_version = database.version(installed.newest())?;
+    let database = Database::open(config, Access::Restore, installed.newest())?;
+    let server_version = database.version;
     let tools = installed.for_restore(server_version, dump_format(&file))?;
     let target = database.name(tools)?;
     let progress =
@@ -141,7 +125,10 @@ pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
     let written = write_script();
     drop(script);
     match (written, psql.wait(&database.signals, tick)) {
-        (Ok(()), Ok(())) => output::line(format!("Restored {} to {target}.", path.display())),
+        (Ok(()), Ok(())) => {
+            database.finish_restore()?;
+            output::line(format!("Restored {} to {target}.", path.display()))
+        }
         (Ok(()), Err(_)) if database.signals.interrupted() => {
             Err(failed("interrupted; either all data was restored or none, so run it again"))
         }
@@ -172,156 +159,4 @@ fn omit_transaction_timeout(script: &mut io::PipeWriter) -> CliResult<Tool> {
 /// Returns the bytes read or written by the child process, which shares this file's offset.
 fn position(mut file: &File) -> u64 {
     file.stream_position().unwrap_or(0)
-}
-
-fn failed(error: impl ToString) -> CliError {
-    CliError::Failed(error.to_string())
-}
-
-/// The database to back up or restore.
-struct Database {
-    options: ConnectOptions,
-    /// `None` for an external server.
-    data_dir: Option<PathBuf>,
-    /// `None` for an external server, or an embedded one that a running broker manages.
-    _server: Option<TemporaryServer>,
-    signals: Signals,
-}
-
-/// An embedded server that no broker is using. It runs until this is dropped.
-struct TemporaryServer(EmbeddedPostgres);
-
-impl Database {
-    /// Locates the configured database, and starts embedded PostgreSQL unless a broker is using it.
-    /// `may_create` allows the creation of a new embedded database.
-    fn open(config: &Config, may_create: bool) -> CliResult<Database> {
-        let signals = Signals::catch_with_timeout(CLEANUP_TIMEOUT)?;
-        let embedded = match &config.durable.choice {
-            DatabaseChoice::Off { reason, .. } => {
-                return Err(failed(format!("there is no database: {reason}")));
-            }
-            DatabaseChoice::Embedded => embedded_config(config)?,
-            DatabaseChoice::Server(settings) => {
-                let options = connect_options(settings)?;
-                return Ok(Database { options, data_dir: None, _server: None, signals });
-            }
-        };
-        let data_dir = std::path::absolute(&embedded.data_dir)?;
-        let missing = || {
-            failed(format!(
-                "no database in {}; set QUEEN_DATA_DIR or DATABASE_URL",
-                data_dir.display()
-            ))
-        };
-        if !may_create && lacks_cluster(&data_dir) {
-            return Err(missing());
-        }
-        let mut server = match EmbeddedPostgres::open(embedded) {
-            Err(EmbeddedError::Locked { .. }) => None,
-            opened => Some(TemporaryServer(opened.map_err(failed)?)),
-        };
-        if let Some(TemporaryServer(server)) = &mut server {
-            let _progress = output::progress("{spinner} starting PostgreSQL", 0);
-            server
-                .start(&mut |_| {
-                    if signals.interrupted() {
-                        ControlFlow::Break(())
-                    } else {
-                        ControlFlow::Continue(())
-                    }
-                })
-                .map_err(failed)?;
-        }
-        let options = ConnectOptions::for_embedded(&address_in(&data_dir).ok_or_else(missing)?);
-        Ok(Database { options, data_dir: Some(data_dir), _server: server, signals })
-    }
-
-    /// Queries the server's major version, which `psql` of any version can do.
-    fn version(&self, tools: &ClientTools) -> CliResult<u32> {
-        let text = self.query(tools, "SHOW server_version_num")?;
-        match text.parse::<u32>() {
-            Ok(number) => Ok(number / 10_000),
-            Err(_) => Err(failed(format!("psql printed {text:?} instead of the server's version"))),
-        }
-    }
-
-    /// Describes the database for messages. For an external server, `psql` reports what it connected to.
-    fn name(&self, tools: &ClientTools) -> CliResult<String> {
-        match &self.data_dir {
-            Some(dir) => Ok(format!("the embedded database in {}", dir.display())),
-            None => self.query(tools, r#"\echo database :"DBNAME" on :HOST, port :PORT"#),
-        }
-    }
-
-    /// Returns the output of a short statement or meta-command.
-    fn query(&self, tools: &ClientTools, command: &str) -> CliResult<String> {
-        let arguments = ["--no-psqlrc", "--tuples-only", "--command", command];
-        let (output, writer) = io::pipe()?;
-        let psql = Tool::spawn(self.command(tools, "psql", &arguments).stdout(writer))?;
-        psql.wait(&self.signals, || ()).map_err(|error| failed(hide_quoted(&error.to_string())))?;
-        Ok(io::read_to_string(output)?.trim().to_owned())
-    }
-
-    fn command(&self, tools: &ClientTools, tool: &str, arguments: &[&str]) -> Command {
-        let mut command = Command::new(tools.dir.join(tool));
-        for name in IGNORED_VARIABLES {
-            command.env_remove(name);
-        }
-        command
-            .arg("--no-password")
-            .args(arguments)
-            .envs(self.options.libpq_environment())
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped());
-        command
-    }
-}
-
-/// A running child process.
-struct Tool {
-    process: Child,
-    /// Collects its standard error.
-    errors: JoinHandle<String>,
-}
-
-impl Tool {
-    fn spawn(command: &mut Command) -> CliResult<Tool> {
-        let mut process = command.spawn().map_err(|error| {
-            let name = command.get_program().display();
-            failed(format!("cannot run {name}: {error}"))
-        })?;
-        let mut stderr = process.stderr.take().expect("piped");
-        let errors = thread::spawn(move || {
-            let mut bytes = Vec::new();
-            let _ = stderr.read_to_end(&mut bytes);
-            String::from_utf8_lossy(&bytes).into_owned()
-        });
-        Ok(Tool { process, errors })
-    }
-
-    /// Waits until the tool exits, and calls `tick` meanwhile. Kills it if a signal arrives.
-    fn wait(mut self, signals: &Signals, tick: impl Fn()) -> CliResult {
-        while self.process.try_wait()?.is_none() {
-            if signals.interrupted() {
-                self.process.kill()?;
-            }
-            tick();
-            #[expect(clippy::disallowed_methods, reason = "polls a child process")]
-            thread::sleep(POLL_INTERVAL);
-        }
-        if self.process.wait()?.success() {
-            Ok(())
-        } else if signals.interrupted() {
-            Err(failed("interrupted"))
-        } else {
-            Err(failed(self.errors.join().expect("a panic aborts").trim()))
-        }
-    }
-}
-
-impl Drop for TemporaryServer {
-    fn drop(&mut self) {
-        self.0.stop(STOP_TIMEOUT);
-    }
 }

@@ -1,8 +1,16 @@
-//! Chooses the version of PostgreSQL's client tools for `backup` and `restore`.
+//! Chooses the version of PostgreSQL's client tools for `backup` and `restore`, and runs them.
 
+use std::io::Read;
+use std::process::{Child, Command};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use super::signals::Signals;
 use super::{CliError, CliResult};
 use queen_config::Config;
 use queen_postgres::{ClientTools, find_client_tools};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The installed tools, oldest first. Never empty.
 pub(super) struct InstalledTools(Vec<ClientTools>);
@@ -62,6 +70,52 @@ impl InstalledTools {
             dir.display()
         ))
     }
+}
+
+/// A running child process.
+pub(super) struct Tool {
+    process: Child,
+    /// Collects its standard error.
+    errors: JoinHandle<String>,
+}
+
+impl Tool {
+    pub(super) fn spawn(command: &mut Command) -> CliResult<Tool> {
+        let mut process = command.spawn().map_err(|error| {
+            let name = command.get_program().display();
+            failed(format!("cannot run {name}: {error}"))
+        })?;
+        let mut stderr = process.stderr.take().expect("piped");
+        let errors = thread::spawn(move || {
+            let mut bytes = Vec::new();
+            let _ = stderr.read_to_end(&mut bytes);
+            String::from_utf8_lossy(&bytes).into_owned()
+        });
+        Ok(Tool { process, errors })
+    }
+
+    /// Waits until the tool exits, and calls `tick` meanwhile. Kills it if a signal arrives.
+    pub(super) fn wait(mut self, signals: &Signals, tick: impl Fn()) -> CliResult {
+        while self.process.try_wait()?.is_none() {
+            if signals.interrupted() {
+                self.process.kill()?;
+            }
+            tick();
+            #[expect(clippy::disallowed_methods, reason = "polls a child process")]
+            thread::sleep(POLL_INTERVAL);
+        }
+        if self.process.wait()?.success() {
+            Ok(())
+        } else if signals.interrupted() {
+            Err(failed("interrupted"))
+        } else {
+            Err(failed(self.errors.join().expect("a panic aborts").trim()))
+        }
+    }
+}
+
+pub(super) fn failed(error: impl ToString) -> CliError {
+    CliError::Failed(error.to_string())
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ mod admin;
 mod allocator;
 mod args;
 mod backup;
+mod backup_database;
 mod backup_tools;
 mod bench;
 mod bridge;

@@ -9,6 +9,7 @@ mod availability;
 mod connect_limit;
 mod connection;
 mod connection_string;
+mod database_kind;
 mod embedded;
 mod error;
 mod options;
@@ -23,10 +24,11 @@ mod unsupported;
 pub use availability::{ActiveEndpoint, ConnectionHealth, ConnectionStatus};
 pub use availability::{Backoff, EndpointState};
 pub use connection::{CANCEL_TIMEOUT_MS, hide_quoted};
+pub use database_kind::DatabaseKind;
 pub use embedded::{
     Address, ClientTools, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, Progress,
     Started, Stopped, Volume, VolumeSpace, address_in, default_data_dir, find_client_tools,
-    find_installations, lacks_cluster, shared_buffers_mb,
+    find_installations, lacks_cluster, record_external_database, shared_buffers_mb,
 };
 pub use error::DbError;
 pub use options::ConnectOptions;

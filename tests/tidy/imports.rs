@@ -41,10 +41,10 @@ const CLI_LAYERS: &[&str] = &[
     "command",
     "admin backup bench connections cpus pop request_reply services status token top",
     "queues messages lookup",
-    "activity",
+    "activity backup_database",
     "bridge client listing",
-    "input output",
-    "allocator args backup_tools json signals",
+    "backup_tools input output",
+    "allocator args json signals",
     "token_file",
     "CliError CliResult with_host",
 ];

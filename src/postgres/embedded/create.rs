@@ -18,8 +18,7 @@ use super::installation::Installation;
 use super::process::server_processes;
 use super::progress::{Progress, StartupMonitor};
 use super::server_log::{mentions_full_disk, summarize_errors};
-use super::settings;
-use super::{CLEANUP_TIMEOUT, USER};
+use super::{CLEANUP_TIMEOUT, USER, restore, settings};
 
 /// The file in the data directory from which nss_wrapper reads users while `initdb` runs.
 const PASSWD_NAME: &str = "initdb-passwd";
@@ -27,6 +26,7 @@ const PASSWD_NAME: &str = "initdb-passwd";
 pub(super) fn create(
     dir: &DataDir,
     installation: &Installation,
+    is_for_restore: bool,
     monitor: &mut StartupMonitor<'_>,
 ) -> Result<(), EmbeddedError> {
     monitor.begin_phase(&format!(
@@ -37,7 +37,8 @@ pub(super) fn create(
     ))?;
     let staging = dir.create_staging_dir()?;
     let created = run_initdb(dir, installation, &staging, monitor)
-        .and_then(|()| settings::append(dir, &staging));
+        .and_then(|()| settings::append(dir, &staging))
+        .and_then(|()| if is_for_restore { restore::begin(dir, &staging) } else { Ok(()) });
     let _ = fs::remove_file(dir.path().join(PASSWD_NAME));
     let finished = created.and_then(|()| dir.install_cluster(&staging));
     if finished.is_err() {

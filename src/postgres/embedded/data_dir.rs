@@ -12,6 +12,7 @@ use rustix::fs::OFlags;
 use super::account::Account;
 use super::deadline::wait_until;
 use super::error::EmbeddedError;
+use crate::DatabaseKind;
 
 const LOCK_NAME: &str = "broker.lock";
 pub(super) const CLUSTER_NAME: &str = "cluster";
@@ -38,6 +39,13 @@ pub fn default_data_dir() -> PathBuf {
 /// Whether `data_dir` is known to have no cluster. An unreadable directory may have one.
 pub fn lacks_cluster(data_dir: &Path) -> bool {
     matches!(data_dir.join(CLUSTER_NAME).try_exists(), Ok(false))
+}
+
+/// Creates `data_dir` if needed, and records that it belongs to an external database.
+pub fn record_external_database(data_dir: &Path) -> Result<(), EmbeddedError> {
+    let dir = create(data_dir)?;
+    let recorded = DatabaseKind::External.record_in(&dir);
+    recorded.map_err(|err| EmbeddedError::from_io("writing to", &dir, err))
 }
 
 /// The cluster's major version, or `None` if it has not been created.
@@ -120,6 +128,22 @@ impl DataDir {
         let renamed = fs::rename(staging, &cluster);
         let synced = renamed.and_then(|()| File::open(&self.path)?.sync_all());
         synced.map_err(|err| self.io_error("creating", &cluster, err))
+    }
+
+    /// Atomically turns the cluster back into a staging directory, which the next start removes.
+    pub(super) fn uninstall_cluster(&self) -> Result<(), EmbeddedError> {
+        let cluster = self.cluster();
+        let renamed = fs::rename(&cluster, self.create_staging_dir()?);
+        renamed.map_err(|err| self.io_error("removing", &cluster, err))
+    }
+
+    /// Records that the directory belongs to its cluster, unless it has a record.
+    pub(super) fn record_embedded_database(&self) {
+        if DatabaseKind::recorded_in(&self.path).is_none()
+            && let Err(err) = DatabaseKind::Embedded.record_in(&self.path)
+        {
+            tracing::warn!(dir = %self.path.display(), %err, "cannot record the kind of database");
+        }
     }
 
     /// Rejects a cluster owned by another user, and tightens permissions that PostgreSQL would

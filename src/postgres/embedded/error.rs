@@ -5,6 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::DatabaseKind;
+
 #[derive(Debug, thiserror::Error)]
 pub enum EmbeddedError {
     #[error(
@@ -62,6 +64,23 @@ pub enum EmbeddedError {
         .cluster.display()
     )]
     NotACluster { cluster: PathBuf },
+    #[error(
+        "the data directory {} belongs to an external database; set DATABASE_URL or PG_HOST, which \
+         sudo does not pass on. To use an embedded database instead, delete {}",
+        .dir.display(), DatabaseKind::External.record_path(.dir).display()
+    )]
+    BelongsToExternal { dir: PathBuf },
+    #[error(
+        "the data directory {} belongs to an embedded database, but its `cluster` is missing; put \
+         it back, or run `queen restore`. To start with an empty database, delete {}",
+        .dir.display(), DatabaseKind::Embedded.record_path(.dir).display()
+    )]
+    ClusterMissing { dir: PathBuf },
+    #[error(
+        "{} is from a restore that has not finished; run `queen restore` again",
+        .cluster.display()
+    )]
+    RestoreUnfinished { cluster: PathBuf },
     #[error(
         "{} was created by PostgreSQL {required}, but only {found} was found; install PostgreSQL \
          {required} or point QUEEN_PG_BIN at it, which a major upgrade also needs (see \

@@ -17,6 +17,7 @@ mod postmaster;
 mod probe;
 mod process;
 mod progress;
+mod restore;
 mod server;
 mod server_log;
 mod settings;
@@ -26,7 +27,7 @@ mod wal_size;
 
 use std::time::Duration;
 
-pub use data_dir::{default_data_dir, lacks_cluster};
+pub use data_dir::{default_data_dir, lacks_cluster, record_external_database};
 pub use error::EmbeddedError;
 pub use installation::{ClientTools, Installation, find_client_tools, find_installations};
 pub use postmaster::Stopped;

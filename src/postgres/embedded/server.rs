@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::data_dir::{CLUSTER_NAME, DataDir, cluster_version};
+use super::data_dir::{CLUSTER_NAME, DataDir, cluster_version, lacks_cluster};
 use super::deadline::sleep_poll_interval;
 use super::postmaster::{Postmaster, StartupOutcome, clean_up_dead_server, kill_orphans};
 use super::progress::StartupMonitor;
@@ -16,8 +16,9 @@ use super::server_log::ServerLog;
 use super::wal_size::WalSize;
 use super::{
     CLEANUP_TIMEOUT, DATABASE, EmbeddedError, Installation, PORT, Progress, Stopped, USER, Volume,
-    VolumeSpace, create, settings, socket_dir,
+    VolumeSpace, create, restore, settings, socket_dir,
 };
+use crate::DatabaseKind;
 
 const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -34,6 +35,9 @@ pub struct EmbeddedConfig {
     pub stall_timeout: Duration,
     /// The memory of the broker and the server together, if it is limited.
     pub memory_bytes: Option<u64>,
+    /// Allows a missing cluster to be replaced. Nothing else can use the new one until
+    /// [`EmbeddedPostgres::finish_restore`].
+    pub is_for_restore: bool,
 }
 
 impl EmbeddedConfig {
@@ -43,6 +47,7 @@ impl EmbeddedConfig {
             installations,
             stall_timeout: DEFAULT_STALL_TIMEOUT,
             memory_bytes: None,
+            is_for_restore: false,
         }
     }
 }
@@ -76,6 +81,7 @@ pub struct EmbeddedPostgres {
     installation: Installation,
     stall_timeout: Duration,
     memory_bytes: Option<u64>,
+    is_for_restore: bool,
     /// The value that this handle last wrote to the settings.
     wal_size: Option<WalSize>,
     postmaster: Option<Postmaster>,
@@ -87,14 +93,24 @@ impl EmbeddedPostgres {
     /// Locks and checks the data directory without starting the server.
     ///
     /// # Errors
-    /// Fails if the directory is locked or unusable. These errors need operator action.
+    /// Fails if the directory is locked or unusable, belongs to an external database, or has lost
+    /// its cluster. These errors need operator action.
     ///
     /// # Panics
     /// If `config.installations` is empty.
     pub fn open(config: EmbeddedConfig) -> Result<EmbeddedPostgres, EmbeddedError> {
         assert!(!config.installations.is_empty(), "no PostgreSQL installation");
+        if DatabaseKind::recorded_in(&config.data_dir) == Some(DatabaseKind::External) {
+            return Err(EmbeddedError::BelongsToExternal { dir: config.data_dir });
+        }
+        if !config.is_for_restore {
+            check_cluster(&config.data_dir)?;
+        }
         Volume::new(&config.data_dir).release_reserve_if_low();
         let dir = DataDir::open(&config.data_dir)?;
+        if config.is_for_restore {
+            discard_unfinished_restore(&dir)?;
+        }
         let installation = choose_installation(dir.path(), &config.installations)?;
         let account = &dir.account;
         if let Some(blocked_at) =
@@ -112,6 +128,7 @@ impl EmbeddedPostgres {
             installation,
             stall_timeout: config.stall_timeout,
             memory_bytes: config.memory_bytes,
+            is_for_restore: config.is_for_restore,
             wal_size: None,
             postmaster: None,
             socket_dir: None,
@@ -132,11 +149,18 @@ impl EmbeddedPostgres {
             stall_timeout: self.stall_timeout,
             log: ServerLog::from_end(&self.dir).path().to_owned(),
         };
+        if !self.is_for_restore {
+            // The cluster may have been removed since `open`.
+            check_cluster(self.dir.path())?;
+        }
         create::remove_incomplete(&self.dir);
         let mut started = Started::Started;
         if cluster_version(self.dir.path())?.is_none() {
-            create::create(&self.dir, &self.installation, monitor)?;
+            create::create(&self.dir, &self.installation, self.is_for_restore, monitor)?;
             started = Started::Created;
+        }
+        if !restore::is_unfinished(self.dir.path()) {
+            self.dir.record_embedded_database();
         }
         let deadline = Instant::now() + CLEANUP_TIMEOUT;
         loop {
@@ -224,6 +248,20 @@ impl EmbeddedPostgres {
             kill_orphans(&cluster, Duration::ZERO);
         }
         Ok(Some(err))
+    }
+
+    /// Makes a cluster that was created for a restore the directory's database.
+    pub fn finish_restore(&self) -> Result<(), EmbeddedError> {
+        if restore::is_unfinished(self.dir.path()) {
+            restore::finish(&self.dir)?;
+        }
+        self.dir.record_embedded_database();
+        Ok(())
+    }
+
+    /// Removes a cluster that was created for a restore, unless [`Self::finish_restore`] was called.
+    pub fn discard_unfinished_restore(&self) -> Result<(), EmbeddedError> {
+        discard_unfinished_restore(&self.dir)
     }
 
     pub fn volume(&self) -> Volume {
@@ -348,6 +386,30 @@ impl EmbeddedPostgres {
 pub fn address_in(data_dir: &Path) -> Option<Address> {
     let dir = fs::read_to_string(data_dir.join(SOCKET_RECORD)).ok()?;
     Some(Address { socket_dir: dir.trim().into(), port: PORT, user: USER, database: DATABASE })
+}
+
+/// Rejects a directory in which a broker would find an empty database instead of its own.
+fn check_cluster(data_dir: &Path) -> Result<(), EmbeddedError> {
+    let is_embedded = DatabaseKind::recorded_in(data_dir) == Some(DatabaseKind::Embedded);
+    if is_embedded && lacks_cluster(data_dir) {
+        return Err(EmbeddedError::ClusterMissing { dir: data_dir.to_owned() });
+    }
+    if restore::is_unfinished(data_dir) {
+        return Err(EmbeddedError::RestoreUnfinished { cluster: data_dir.join(CLUSTER_NAME) });
+    }
+    Ok(())
+}
+
+fn discard_unfinished_restore(dir: &DataDir) -> Result<(), EmbeddedError> {
+    if restore::is_unfinished(dir.path()) {
+        // A restore that is killed leaves its server running.
+        if let Some(mut postmaster) = Postmaster::find(&dir.cluster()) {
+            postmaster.stop(&dir.cluster(), CLEANUP_TIMEOUT);
+        }
+        dir.uninstall_cluster()?;
+        create::remove_incomplete(dir);
+    }
+    Ok(())
 }
 
 /// Picks the installation that matches the existing cluster's version, or the first for a new one.

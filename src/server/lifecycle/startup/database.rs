@@ -21,8 +21,8 @@ use queen_affinity::spawn_pinned;
 use queen_durable::storage::cipher::PayloadCipher;
 use queen_durable::types::StartPosition;
 use queen_postgres::{
-    ConnectOptions, ConnectSettings, EmbeddedConfig, ServerRules, default_data_dir,
-    find_installations,
+    ConnectOptions, ConnectSettings, DatabaseKind, EmbeddedConfig, ServerRules, default_data_dir,
+    find_installations, record_external_database,
 };
 use queen_types::ShutdownToken;
 use queen_types::limits;
@@ -63,6 +63,7 @@ pub(super) fn start(
         DatabaseChoice::Embedded => DatabaseMode::Embedded(embedded_config(config)?),
     };
     let engines = engine_configs(config, shared, &database)?;
+    claim_directories(config, &engines)?;
     let inbox_limits =
         InboxBudget::new(engines.len(), config.tenancy.header, config.memory.item_bytes());
     let (senders, inboxes): (_, Vec<_>) =
@@ -85,6 +86,30 @@ pub(super) fn start(
     };
     let engine = EngineThread::start(parts).map_err(os_error("starting the engine thread"))?;
     Ok(Some(DatabaseThreads { engine, query_pool, shutdown: Arc::clone(&shared.shutdown) }))
+}
+
+/// Rejects a spool whose messages are for the other kind of database, and records an external one
+/// in the data directory. The embedded server does that itself, once it has a cluster.
+fn claim_directories(config: &Config, engines: &[EngineConfig]) -> Result<(), Fatal> {
+    let kind = database_kind(config);
+    for engine in engines.iter().filter(|engine| engine.status.spooled().0 > 0) {
+        let checked = kind.check_spool(&engine.spool.dir);
+        checked.map_err(|error| Fatal::Configuration { errors: vec![error] })?;
+    }
+    // An external database needs no writable data directory.
+    if kind == DatabaseKind::External
+        && let Err(err) = record_external_database(&data_dir(config))
+    {
+        tracing::warn!(%err, "cannot record the kind of database");
+    }
+    Ok(())
+}
+
+fn database_kind(config: &Config) -> DatabaseKind {
+    match config.durable.choice {
+        DatabaseChoice::Embedded => DatabaseKind::Embedded,
+        _ => DatabaseKind::External,
+    }
 }
 
 /// Builds one engine configuration per log group (a set of tenants with one leader). The engine of

@@ -3,11 +3,15 @@
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use super::cli::{Shell, on_database};
 use crate::catalog::fixtures::embedded_broker;
-use crate::support::Database;
+use crate::postgres::directories::assert_refuses;
+use crate::startup::embedded::with_fsync_cluster;
 use crate::support::data_dir::{DataDir, is_root};
+use crate::support::{Database, eventually_within};
 
 /// Stands for the user of the Debian package's service. All Linux systems have it.
 const SERVICE_USER_ID: u32 = 65_534;
@@ -117,4 +121,76 @@ fn failed_command_changes_no_owner() {
     fs::remove_file(&lock).unwrap();
     shell.run(&[("restore /dev/null", 1, "chown -R nobody")]);
     assert_eq!(owner(), SERVICE_USER_ID);
+}
+
+fn shell_in(data_dir: &DataDir) -> Shell {
+    Shell(vec![("QUEEN_DATA_DIR", data_dir.data().display().to_string())])
+}
+
+#[test]
+fn leftover_embedded_database_is_neither_dumped_nor_restored() {
+    let (data_dir, database) = (with_fsync_cluster(DataDir::in_memory("data")), Database::create());
+    embedded_broker(&data_dir).start().terminate();
+    let _broker = embedded_broker(&data_dir).on_database(&database).start();
+    let file = data_dir.root().join("dump");
+    let error = "belongs to an external database; set DATABASE_URL";
+    shell_in(&data_dir)
+        .run(&[(&format!("backup {}", file.display()), 1, error), ("restore /dev/null", 1, error)]);
+    assert!(!file.exists());
+}
+
+#[test]
+fn failed_restore_removes_what_it_created() {
+    let data_dir = DataDir::in_memory("data");
+    let failure = ("restore /dev/null", 1, "nothing was restored");
+    shell_in(&data_dir).run(&[failure]);
+    assert!(!data_dir.data().exists());
+
+    let data_dir = with_fsync_cluster(data_dir);
+    shell_in(&data_dir).run(&[failure]);
+    fs::rename(data_dir.cluster(), data_dir.data().join("cluster.old")).unwrap();
+    shell_in(&data_dir).run(&[failure]);
+    assert!(!data_dir.cluster().exists() && data_dir.unfinished().is_empty());
+    assert_refuses(&embedded_broker(&data_dir), 73, &["`cluster` is missing"]);
+}
+
+#[test]
+fn cluster_of_a_killed_restore_is_refused_until_it_is_repeated() {
+    let data_dir = DataDir::in_memory("data");
+    let file = dump_in(data_dir.root());
+    // The restore waits for its input.
+    let mut restore = Command::new(env!("CARGO_BIN_EXE_queen"))
+        .args(["restore", "/dev/stdin"])
+        .envs(shell_in(&data_dir).0)
+        .stdin(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let limit = Duration::from_secs(120);
+    eventually_within(limit, "the new server runs", || data_dir.postmaster().is_some());
+    restore.kill().unwrap();
+    restore.wait().unwrap();
+    assert_refuses(&embedded_broker(&data_dir), 73, &["restore that has not finished"]);
+
+    shell_in(&data_dir).run(&[(&format!("restore {file}"), 0, "Restored ")]);
+    let broker = embedded_broker(&data_dir).start();
+    Shell::at(&broker).run(&[("pop q", 0, "7")]);
+    broker.terminate();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn backup_by_root_leaves_only_files_of_the_service() {
+    assert!(is_root(), "this test needs root");
+    let data_dir = DataDir::in_memory("data");
+    let file = dump_in(data_dir.root());
+    DirBuilder::new().mode(0o700).create(data_dir.data()).unwrap();
+    chown(data_dir.data(), Some(SERVICE_USER_ID), Some(SERVICE_USER_ID)).unwrap();
+    shell_in(&data_dir).run(&[(&format!("restore {file}"), 0, "Restored ")]);
+    let entries = || fs::read_dir(data_dir.data()).unwrap().map(|entry| entry.unwrap().path());
+    entries().filter(|path| path.is_file()).for_each(|path| fs::remove_file(path).unwrap());
+    shell_in(&data_dir).run(&[(&format!("backup {file}.2"), 0, "Wrote ")]);
+    assert!(data_dir.data().join("uses-embedded-database").exists());
+    for path in entries() {
+        assert_eq!(fs::metadata(&path).unwrap().uid(), SERVICE_USER_ID, "{}", path.display());
+    }
 }

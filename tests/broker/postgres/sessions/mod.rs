@@ -13,3 +13,4 @@ mod storage;
 mod store;
 mod timeouts;
 mod tls;
+mod tls_defaults;

@@ -13,6 +13,9 @@ use super::server::{
 use crate::catalog::fixtures::durable;
 use crate::support::eventually;
 
+/// Counts as remote, although Linux connects it to the server on 127.0.0.1.
+pub(super) const REMOTE_HOST: &str = "0.0.0.0";
+
 /// A CA with server and client certificates, plus an unrelated CA.
 #[derive(Debug)]
 pub(crate) struct Certificates {
@@ -24,7 +27,7 @@ impl Certificates {
         let authority = authority(&dir.join("root.crt"), "trusted CA");
         unrelated_authority(&dir.join("other-root.crt"));
         // Tests connect by address; `db.example` does not resolve.
-        let names = vec!["127.0.0.1".to_owned(), "db.example".to_owned()];
+        let names = ["127.0.0.1", REMOTE_HOST, "db.example"].map(str::to_owned);
         let server = CertificateParams::new(names).expect("names");
         sign(&authority, server, &dir.join("server"));
         let mut client = CertificateParams::new(Vec::new()).expect("certificate parameters");
@@ -99,7 +102,7 @@ fn open(database: &Database, case: &Case<'_>) -> Result<Session, DbError> {
 }
 
 /// Whether the server reports the broker's session as encrypted.
-fn is_encrypted(database: &Database) -> bool {
+pub(super) fn is_encrypted(database: &Database) -> bool {
     let sql = "SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) \
                WHERE application_name = 'queen' AND datname = current_database()";
     database.value(sql) == "true"

@@ -108,6 +108,7 @@ class Broker:
         env = {
             "PATH": os.environ["PATH"],
             "DATABASE_URL": f"postgres://postgres@{servers}/postgres?target_session_attrs=read-write",
+            "PG_SSLMODE": "disable",
             "QUEEN_BIND_ADDR": self.host.address,
             # Only this run can reach the private network.
             "JWT_ENABLED": "off",

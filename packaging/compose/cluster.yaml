@@ -8,6 +8,8 @@ name: queen-cluster
 x-environment: &environment
   JWT_ENABLED: "off"
   PG_HOST: postgres
+  # The server has no certificate, and is reachable only on this project's network.
+  PG_SSLMODE: disable
   PG_USER: queen
   PG_DATABASE: queen
   PG_PASSWORD: &password ${POSTGRES_PASSWORD:?choose a password for the database}

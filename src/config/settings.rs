@@ -33,7 +33,9 @@ pub(super) const TOTAL_BYTES_MAX: u64 = 1 << 50;
 pub(super) const ENV_ALIASES: &[(&str, &str)] = &[
     ("POP_DEFAULT_TIMEOUT_MS", "DEFAULT_TIMEOUT"),
     ("PG_DATABASE", "PG_DB"),
+    ("PG_SSLMODE", "PGSSLMODE"),
     ("PG_SSLROOTCERT", "PG_SSL_ROOT_CERT"),
+    ("PG_SSLROOTCERT", "PGSSLROOTCERT"),
     ("QUEEN_SPOOL_DIR", "FILE_BUFFER_DIR"),
     ("QUEEN_LOG_GROUPS", "QUEEN_RAFT_GROUPS"),
     ("QUEEN_TIMER_TICK_MS", "QUEEN_RAFT_TIMER_TICK_MS"),
@@ -351,8 +353,8 @@ pub(super) struct DurableArgs {
 
 #[derive(Args)]
 pub(super) struct PostgresArgs {
-    /// Connection string, such as `postgres://user:password@host:port/database`. All `PG_*`
-    /// settings are then ignored, with a warning.
+    /// Connection string, such as `postgres://user:password@host:port/database`. The TLS settings
+    /// below apply unless it says otherwise. Other `PG_*` settings are ignored, with a warning.
     #[arg(long, hide = true, env = "DATABASE_URL")]
     pub database_url: Option<Secret>,
     /// Host name or Unix socket directory; defaults to `localhost`. Setting the host, port, user,
@@ -371,10 +373,10 @@ pub(super) struct PostgresArgs {
     /// Database name; defaults to `postgres`.
     #[arg(long, env = "PG_DATABASE")]
     pub pg_database: Option<String>,
-    /// TLS mode, as in libpq; defaults to `prefer`.
+    /// TLS mode, as in libpq; defaults to `verify-full`, or to `prefer` for loopback.
     #[arg(long, env = "PG_SSLMODE", value_parser = one_of(&SSL_MODES))]
     pub pg_sslmode: Option<String>,
-    /// Require TLS. Applies only if `PG_SSLMODE` is unset.
+    /// Require TLS. Applies only if `PG_SSLMODE` is unset, and overrides `PGSSLMODE`.
     #[arg(long, env = "PG_USE_SSL", default_value = "off", value_parser = switch)]
     pub pg_use_ssl: Switch,
     /// With `PG_USE_SSL`, on selects `verify-full` (against the system trust store, unless

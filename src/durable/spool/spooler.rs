@@ -15,6 +15,7 @@ use crate::status::{EngineStatus, SpooledPartitions};
 use crate::storage::cipher::{AssociatedData, PayloadCipher};
 use crate::types::{PushItem, PushOutcome, PushStatus, Reply};
 use crate::types::{QueueTtl, SpoolEntry, SpoolReplay, partition_hash};
+use queen_postgres::DatabaseKind;
 use queen_types::limits::SPOOL_PAYLOAD_BYTES_MAX;
 use queen_types::{LogGroups, SpoolBacklog, TenantId};
 
@@ -28,6 +29,8 @@ pub struct SpoolConfig {
     pub index_entries: usize,
     /// Limits each tenant to a share of `bytes_max`.
     pub has_tenancy: bool,
+    /// Recorded in `dir`, so that its messages are not replayed into the other kind.
+    pub database: DatabaseKind,
 }
 
 impl SpoolConfig {
@@ -44,6 +47,7 @@ impl SpoolConfig {
             bytes_max: self.bytes_max / count as u64,
             index_entries: self.index_entries / count,
             has_tenancy: self.has_tenancy,
+            database: self.database,
         }));
         let list = |dir: &PathBuf| {
             std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
@@ -164,6 +168,10 @@ impl Spooler {
 
     fn load(&mut self, lock_timeout: Duration) -> Result<Spool, SpoolError> {
         let mut spool = Spool::open(&self.config.dir, self.config.bytes_max, lock_timeout)?;
+        if !spool.is_empty() {
+            self.config.database.check_spool(&self.config.dir).map_err(std::io::Error::other)?;
+        }
+        self.config.database.record_in(&self.config.dir)?;
         if self.config.has_tenancy {
             spool.enable_shares();
         }
@@ -379,6 +387,7 @@ mod tests {
             bytes_max: 1 << 20,
             index_entries: INDEX_ENTRIES,
             has_tenancy: false,
+            database: DatabaseKind::External,
         };
         let mut spooler = Spooler::new(config, PayloadCipher::default(), Arc::default());
         spooler.recover();

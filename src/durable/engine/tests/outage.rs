@@ -43,6 +43,7 @@ impl Outage {
     fn new(engine: &Harness) -> Outage {
         let dir = TempDir::new();
         let config = SpoolConfig {
+            database: queen_postgres::DatabaseKind::External,
             dir: dir.to_path_buf(),
             bytes_max: 1 << 20,
             index_entries: 100,

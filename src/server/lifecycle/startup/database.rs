@@ -221,6 +221,7 @@ fn spool_config(config: &Config) -> SpoolConfig {
         bytes_max: durable.spool_bytes_max,
         index_entries: limits::SPOOL_INDEX_ENTRIES,
         has_tenancy: config.tenancy.header,
+        database: database_kind(config),
     }
 }
 

@@ -78,7 +78,7 @@ pub enum SpoolState {
     Empty,
     /// Earlier pushes await replay, and a new push must not overtake them.
     Draining,
-    /// An operator has diverted all pushes to the spool.
+    /// Like `Draining`, but an operator has paused pushes, so waiting for the replay is futile.
     Paused,
 }
 

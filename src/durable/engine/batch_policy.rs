@@ -92,7 +92,7 @@ impl BatchPolicy {
     ) -> Vec<EngineRequest> {
         let mut waiting = HashSet::new();
         let must_wait = |request: &EngineRequest| {
-            let partitions = request.local_partitions();
+            let partitions = request.pushed_partitions();
             let must_wait = spooled.contains_any(&partitions)
                 || partitions.iter().any(|hash| waiting.contains(hash));
             if must_wait {

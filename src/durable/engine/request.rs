@@ -41,12 +41,8 @@ impl EngineRequest {
     }
 
     /// Returns hashes of the partitions that the request pushes to, so that it can be ordered after
-    /// spooled pushes to them. Empty for a forwarded request, which the sending broker orders.
-    pub(super) fn local_partitions(&self) -> Vec<u64> {
-        if self.request_id.is_forwarded() {
-            Vec::new()
-        } else {
-            self.command.pushed_partitions(self.tenant)
-        }
+    /// spooled pushes to them.
+    pub(super) fn pushed_partitions(&self) -> Vec<u64> {
+        self.command.pushed_partitions(self.tenant)
     }
 }

@@ -95,21 +95,19 @@ impl RequestQueue {
     /// Spools overdue pushes and rejects other overdue requests. Called while they cannot be served.
     pub(super) fn expire_queued(&mut self, responder: &mut Responder) {
         self.receive();
-        self.expire_received(responder);
-    }
-
-    /// Like [`Self::expire_queued`], but leaves the requests in the inbox alone.
-    pub(super) fn expire_received(&mut self, responder: &mut Responder) {
-        let (timeout, reason) = match &self.unavailable {
-            Some(reason) => (Duration::ZERO, reason.as_str()),
-            None => {
-                (Duration::from_millis(ENGINE_QUEUE_TIMEOUT_MS), "timed out waiting for PostgreSQL")
-            }
-        };
-        let is_overdue = |request: &mut EngineRequest| request.sent_at.elapsed() >= timeout;
-        while let Some(request) = self.requests.pop_front_if(is_overdue) {
+        while let Some(request) = self.take_overdue() {
+            let reason = self.unavailable.as_deref().unwrap_or("timed out waiting for PostgreSQL");
             responder.reject_or_spool(request, reason);
         }
+    }
+
+    /// Removes the oldest request if it may wait no longer. Leaves those in the inbox alone.
+    pub(super) fn take_overdue(&mut self) -> Option<EngineRequest> {
+        let timeout = match self.unavailable {
+            Some(_) => Duration::ZERO,
+            None => Duration::from_millis(ENGINE_QUEUE_TIMEOUT_MS),
+        };
+        self.requests.pop_front_if(|request| request.sent_at.elapsed() >= timeout)
     }
 
     /// Called periodically while the engine blocks on PostgreSQL. Returns `false` on shutdown.

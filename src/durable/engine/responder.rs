@@ -46,18 +46,34 @@ impl Responder {
         }
     }
 
-    /// Handles a request that was not executed: spools a push and rejects anything else. A
-    /// forwarded push is returned to its sender, whose spool keeps it in order.
+    /// Handles a request that PostgreSQL could not serve: spools a push and rejects anything else.
+    /// Unless pushes are paused, a forwarded push is returned to its sender, whose spool keeps it in
+    /// order even if this broker fails.
     pub(super) fn reject_or_spool(&mut self, request: EngineRequest, reason: &str) {
-        let is_push = matches!(*request.command, Command::Push(_));
-        if request.request_id.is_forwarded() && (is_push || self.leadership.role() != Role::Leader)
+        if request.request_id.is_forwarded()
+            && matches!(*request.command, Command::Push(_))
+            && !self.status.pauses().pushes
         {
             return self.send(request.request_id, Err(RequestError::NotLeader));
         }
-        if is_push && self.status.disk_reserve.is_full() {
+        self.hold_back(request, reason);
+    }
+
+    /// Handles a request that must wait for the end of a pause or for the spool: spools a push and
+    /// rejects anything else. The leader also spools forwarded pushes, because only a single spool
+    /// keeps the order of a producer that alternates between brokers. If that spool is full, the
+    /// push therefore fails instead of returning to its sender.
+    pub(super) fn hold_back(&mut self, request: EngineRequest, reason: &str) {
+        if request.request_id.is_forwarded() && self.leadership.role() != Role::Leader {
+            return self.send(request.request_id, Err(RequestError::NotLeader));
+        }
+        if !matches!(*request.command, Command::Push(_)) {
+            return self.fail(request, reason.to_owned(), false);
+        }
+        if self.status.disk_reserve.is_full() {
             return self.reject_for_disk(request.request_id);
         }
-        self.fail(request, reason.to_owned(), false);
+        self.buffered.push(request);
     }
 
     /// Rejects a request for lack of space. A spool would use the reserve, at once or when it is replayed.
@@ -88,7 +104,7 @@ impl Responder {
     /// The partitions of the pushes that are about to be spooled.
     pub(super) fn buffered_partitions(&self) -> Vec<u64> {
         let requests = self.buffered.iter();
-        requests.flat_map(EngineRequest::local_partitions).collect()
+        requests.flat_map(EngineRequest::pushed_partitions).collect()
     }
 
     /// Writes the buffered pushes to the spool in arrival order, and replies to them.

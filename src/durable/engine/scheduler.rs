@@ -742,12 +742,12 @@ impl Scheduler {
         tickets.into_iter().filter_map(|ticket| Some(self.remove(ticket)?.request)).collect()
     }
 
-    /// Removes the local requests that push to one of `partitions`, and in turn those that share a
+    /// Removes the requests that push to one of `partitions`, and in turn those that share a
     /// partition with a removed one. They have had no effect.
     pub(super) fn take_pushes(&mut self, mut partitions: Vec<u64>) -> Vec<EngineRequest> {
         let mut tickets: HashMap<u64, Vec<Ticket>> = HashMap::new();
         for (&ticket, entry) in &self.entries {
-            for partition in entry.request.local_partitions() {
+            for partition in entry.request.pushed_partitions() {
                 tickets.entry(partition).or_default().push(ticket);
             }
         }
@@ -755,7 +755,7 @@ impl Scheduler {
         while let Some(partition) = partitions.pop() {
             for ticket in tickets.remove(&partition).unwrap_or_default() {
                 if let Some(entry) = self.remove(ticket) {
-                    partitions.extend(entry.request.local_partitions());
+                    partitions.extend(entry.request.pushed_partitions());
                     taken.push(entry.request);
                 }
             }

@@ -19,6 +19,7 @@ const RUNNABLE_MAX: usize = 1_024;
 /// A slow commit is abandoned this long after shutdown has begun, which leaves time to exit.
 const SHUTDOWN_COMMIT_LIMIT: Duration = Duration::from_millis(SHUTDOWN_MS_MAX - 2_000);
 
+const PAUSED: &str = "durable pushes are paused by the operator; retry later";
 const BEHIND_SPOOL: &str = "earlier pushes to the partition are still spooled; retry shortly";
 
 impl Engine {
@@ -107,12 +108,9 @@ impl Engine {
                 if !disk.admit(request.command.stored_bytes()) {
                     self.responder.reject_for_disk(request.request_id);
                 } else if pauses.pushes && request.command.pushes() {
-                    self.responder.reject_or_spool(
-                        request,
-                        "durable pushes are paused by the operator; retry later",
-                    );
-                } else if has_spool && spooled.contains_any(&request.local_partitions()) {
-                    self.responder.reject_or_spool(request, BEHIND_SPOOL);
+                    self.responder.hold_back(request, PAUSED);
+                } else if has_spool && spooled.contains_any(&request.pushed_partitions()) {
+                    self.responder.hold_back(request, BEHIND_SPOOL);
                 } else if pauses.pops && matches!(*request.command, Command::Pop(_)) {
                     self.responder.send(request.request_id, Err(RequestError::PopsPaused));
                 } else if let Err(error) = leader.admit(&request, pauses) {
@@ -123,7 +121,9 @@ impl Engine {
             }
             if is_replaying {
                 // Only the requests that wait for the spool are left.
-                self.queue.expire_received(&mut self.responder);
+                while let Some(request) = self.queue.take_overdue() {
+                    self.responder.hold_back(request, BEHIND_SPOOL);
+                }
             }
         }
     }
@@ -151,7 +151,7 @@ impl Engine {
         let partitions = self.responder.buffered_partitions();
         if !partitions.is_empty() {
             for request in leader.scheduler.take_pushes(partitions) {
-                self.responder.reject_or_spool(request, BEHIND_SPOOL);
+                self.responder.hold_back(request, BEHIND_SPOOL);
             }
             self.responder.spool_buffered();
         }

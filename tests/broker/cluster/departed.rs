@@ -21,8 +21,9 @@ fn spool_is_listed_until_it_is_replayed_elsewhere() {
     let pair = Pair::start();
     pair.pause_pushes(true);
     for number in 1..=2 {
-        assert_eq!(push(&pair.follower, number), "buffered");
+        assert_eq!(push(&pair.leader, number), "buffered");
     }
+    let pair = pair.swap_roles();
     assert_eq!(departed(&pair.leader), json!([]));
     pair.follower.terminate();
     wait_for_departed(&pair.leader, &pair.follower, 2);

@@ -188,18 +188,14 @@ fn leader_is_degraded_while_no_peer_can_reach_it() {
 }
 
 #[test]
-fn paused_pushes_are_spooled_and_replayed_through_the_leader() {
+fn spool_is_replayed_through_a_leader_on_a_wildcard_address() {
     let pair = Pair::start_with(
         BrokerBuilder::any().set("QUEEN_BIND_ADDR", "0.0.0.0").set("JWT_ENABLED", "off"),
     );
-    let pause = |enabled: bool| {
-        let mut client = pair.leader.plain_client();
-        client.post("/api/v1/system/maintenance", &json!({"enabled": enabled})).expect(200);
-    };
-    // The leader rejects the push until the follower learns of the pause.
-    pause(true);
-    assert_eq!(push(&pair.follower, 1), "buffered");
-    pause(false);
+    pair.pause_pushes(true);
+    assert_eq!(push(&pair.leader, 1), "buffered");
+    let pair = pair.swap_roles();
+    pair.pause_pushes(false);
     push(&pair.follower, 2);
     wait_until_drained(&pair.follower);
     assert_eq!(consume(&pair.leader), [1, 2]);
@@ -225,8 +221,10 @@ fn forwarded_push_with_unknown_outcome_is_not_spooled() {
 #[test]
 fn spool_delays_only_pushes_to_its_partitions() {
     let pair = Pair::start();
-    let brokers = [&pair.leader, &pair.follower];
     pair.pause_pushes(true);
+    assert_eq!(push(&pair.leader, 0), "buffered");
+    let pair = pair.swap_roles();
+    let brokers = [&pair.leader, &pair.follower];
     for broker in brokers {
         assert_eq!(push(broker, 1), "buffered");
     }

@@ -10,6 +10,7 @@ mod exclusion;
 mod forwarding;
 mod log_groups;
 mod long_polls;
+mod pause;
 mod peers;
 mod pipelining;
 mod slow_database;
@@ -68,6 +69,16 @@ impl Pair {
             let body = json!({"enabled": enabled});
             broker.plain_client().post("/api/v1/system/maintenance", &body).expect(200);
         }
+    }
+
+    /// Restarts the leader, which returns as a follower with its spool.
+    fn swap_roles(self) -> Pair {
+        self.leader.terminate();
+        wait_for_health(&self.follower, "role", "leader");
+        let follower = self.leader.restart();
+        crate::support::wait_until_formed(&[&self.follower, &follower]);
+        wait_until_connected(&follower);
+        Pair { leader: self.follower, follower, ..self }
     }
 
     /// Waits until the other broker has left or is stopping, which must not take the failure timeout.

@@ -31,14 +31,18 @@ fn stored_messages(pair: &Pair) -> i64 {
     select_count(&pair.database, "SELECT coalesce(sum(count), 0) FROM queen.durable_segment")
 }
 
-/// Spools `count` messages of `bytes` each at `broker`, and replays them over the slow link while
-/// another client writes.
-fn replay_slowly(pair: &Pair, link: &Link, broker: &Broker, count: usize, bytes: usize) {
-    let terms = terms_started(pair);
+/// Spools `count` messages of `bytes` each at the leader.
+fn spool(pair: &Pair, count: usize, bytes: usize) {
     pair.pause_pushes(true);
     let items = vec![json!({"queue": "q", "payload": "x".repeat(bytes)}); count];
-    let outcomes = broker.plain_client().post(PUSH, &json!({"items": items})).expect(201);
+    let outcomes = pair.leader.plain_client().post(PUSH, &json!({"items": items})).expect(201);
     assert_eq!(outcomes[0]["status"], "buffered");
+}
+
+/// Replays the `count` messages in the spool of `broker` over the slow link, while another client
+/// writes.
+fn replay_slowly(pair: &Pair, link: &Link, broker: &Broker, count: usize) {
+    let terms = terms_started(pair);
     link.set_rates(Some(BYTES_PER_S), None);
     pair.pause_pushes(false);
 
@@ -55,7 +59,8 @@ fn replay_slowly(pair: &Pair, link: &Link, broker: &Broker, count: usize, bytes:
 #[ignore = "slow"]
 fn replay_takes_small_steps_on_a_slow_link() {
     let (pair, link) = start();
-    replay_slowly(&pair, &link, &pair.leader, 400, 10_000);
+    spool(&pair, 400, 10_000);
+    replay_slowly(&pair, &link, &pair.leader, 400);
     let largest = "SELECT max(bytes)::bigint FROM (
         SELECT sum(length(payload)) AS bytes FROM queen.durable_segment GROUP BY xmin::text) commits";
     assert!(select_count(&pair.database, largest) < BYTES_PER_S as i64);
@@ -66,7 +71,9 @@ fn replay_takes_small_steps_on_a_slow_link() {
 #[ignore = "slow"]
 fn follower_replays_a_huge_message_without_a_failover() {
     let (pair, link) = start();
-    replay_slowly(&pair, &link, &pair.follower, 1, 6 * BYTES_PER_S);
+    spool(&pair, 1, 6 * BYTES_PER_S);
+    let pair = pair.swap_roles();
+    replay_slowly(&pair, &link, &pair.follower, 1);
 }
 
 #[test]

@@ -230,7 +230,13 @@ fn every_metric_moves() {
     let second = builder.start();
     unmoved.wait(&["queen_departed_spooled"], || use_ephemeral_queues(client));
     post(&mut second.plain_client(), "system/maintenance", json!({"enabled": true}));
-    post(&mut second.plain_client(), "push", push);
+    // Only a leader spools during a pause.
+    broker.while_stopped(|| {
+        eventually_within(SAMPLE_TIMEOUT, "the second broker leads", || {
+            second.plain_client().get("/health").json()["role"] == "leader"
+        });
+        post(&mut second.plain_client(), "push", push);
+    });
     second.terminate();
     unmoved.wait(&[], || ());
 }

@@ -56,7 +56,8 @@ step "deploys through HAProxy" env QUEEN_TEST_HAPROXY="$(PATH=$PATH:/usr/sbin co
   "${cargo_test[@]}" --test broker deploys_lose_no_calls -- --ignored
 step "installing wrk and k6" bash loadtest/run.sh --install
 step "k6 through HAProxy" "${cluster[@]}" -- bash loadtest/run.sh k6 request_reply --tiny --url "http://127.0.0.1:$port"
-step "Rust SDK through HAProxy" "${cluster[@]}" -- env QUEEN_LIVE_URL="http://127.0.0.1:$port" bash tests/clients/rust-live.sh
+step "Rust SDK through HAProxy" env QUEEN_ENCRYPTION_KEY="$(printf '%064d' 1)" "${cluster[@]}" -- \
+  env QUEEN_LIVE_URL="http://127.0.0.1:$port" bash tests/clients/rust-live.sh
 
 required_step "release build" cargo build --release --locked --bin queen
 step "every setup, on the release broker" test_every_setup

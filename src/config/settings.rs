@@ -322,8 +322,8 @@ pub(super) struct DurableArgs {
     #[arg(long, env = "QUEEN_POP_MAX_BYTES", default_value = "16777216")]
     #[arg(value_parser = quantity(Unit::Bytes, 1 << 16, 1 << 30))]
     pub pop_max_bytes: u64,
-    /// Key for the payloads of queues with `encryptionEnabled`. Without a key they are stored
-    /// unencrypted.
+    /// Key for the payloads of queues with `encryptionEnabled`. Without a key, that option is
+    /// rejected.
     #[arg(long, hide = true, env = "QUEEN_ENCRYPTION_KEY")]
     #[arg(value_parser = encryption_key)]
     pub encryption_key: Option<EncryptionKey>,

@@ -356,6 +356,7 @@ fn encrypted_timer_waits_for_its_key() {
         "SELECT FROM queen.timer WHERE timer::text !~ ('swordfish|' || encode('swordfish', 'hex'))";
     assert_eq!(fixture.database.client().execute(encrypted, &[]).unwrap(), 2);
 
+    tenant.configure(json!({"encryptionEnabled": false}));
     tenant.restart(&mut fixture, &[]);
     tenant.post("system/kv-timers", json!({"timersFireEnabled": true})).expect(200);
     tenant.batch("timers", json!([with(schedule("k", 1), json!({"queue": "plain"}))]));

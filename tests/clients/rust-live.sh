@@ -5,7 +5,7 @@
 #   bash tests/clients/rust-live.sh [suite ...]   suites: core semantics coverage admin docs reads kv_timers locks streams (the default)
 #
 #   QUEEN_BROKER=target/debug/queen   broker binary; built if unset
-#   QUEEN_LIVE_URL=http://host:6632   test this broker or load balancer instead of starting brokers
+#   QUEEN_LIVE_URL=http://host:6632   test this broker or load balancer instead; it needs QUEEN_ENCRYPTION_KEY
 #   QUEEN_LIVE_SHARDS="1 2"           shard counts to test
 #   QUEEN_LIVE_TIMES=1                repetitions against each broker, without a restart
 #   QUEEN_LIVE_FILTER='a_test|b'      only these tests
@@ -73,8 +73,9 @@ free_port() {
 start_broker() {
   local shards=$1 port
   port=$(free_port)
+  # The suites set encryptionEnabled, which needs a key.
   PORT=$port QUEEN_BIND_ADDR=127.0.0.1 QUEEN_SHARDS=$shards QUEEN_PIN=off QUEEN_SPIN_US=0 QUEEN_LOG=warn \
-    QUEEN_DATA_DIR=$work/data-$shards "$binary" &
+    QUEEN_ENCRYPTION_KEY=$(printf '%064d' 1) QUEEN_DATA_DIR=$work/data-$shards "$binary" &
   brokers+=($!)
   urls[shards-$shards]=http://127.0.0.1:$port
 }

@@ -103,6 +103,7 @@ pub fn put_reply(
         Reply::Cycle(outcome) => streams::api::cycle::response(outcome).write(style, out),
         Reply::Claimed(outcome) => streams::api::claim::response(outcome).write(style, out),
         Reply::Configured(configured) => configure::response(configured).write(style, out),
+        Reply::NoEncryptionKey => ApiError::bad_request(configure::NO_KEY).write(style, out),
         Reply::Extended(extended) => extend::response(extended).write(style, out),
         Reply::Replayed(outcome) => dlq::api::replay::response(outcome).write(style, out),
         Reply::SpoolReplayed(result) => queen_api::JsonResponse::ok(result).write(style, out),

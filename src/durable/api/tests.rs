@@ -281,18 +281,14 @@ fn encodes_lease_extension() {
 
 #[test]
 fn encodes_configure_response() {
-    let configured = |unencrypted| {
-        response(Reply::Configured(Box::new(Configured {
-            queue_id: 1_025,
-            queue: "n.t.x".into(),
-            namespace: "n".into(),
-            task: "t".into(),
-            options: QueueOptions { priority: -1, ..QueueOptions::default() },
-            unencrypted,
-            warnings: Vec::new(),
-        })))
-    };
-    let (status, body) = configured(false);
+    let (status, body) = response(Reply::Configured(Box::new(Configured {
+        queue_id: 1_025,
+        queue: "n.t.x".into(),
+        namespace: "n".into(),
+        task: "t".into(),
+        options: QueueOptions { priority: -1, ..QueueOptions::default() },
+        warnings: Vec::new(),
+    })));
     assert_eq!(status, 200);
     assert_eq!(
         body,
@@ -331,8 +327,6 @@ fn encodes_configure_response() {
             },
         })
     );
-    let (_, body) = configured(true);
-    assert!(body["warning"].as_str().unwrap().contains("encryption"));
 }
 
 #[test]

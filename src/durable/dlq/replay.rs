@@ -63,7 +63,8 @@ impl Planner<'_> {
                 return Err(Blocked);
             }
             if let Some(name) = filter.except_queues.first().filter(|_| readable.is_empty()) {
-                return self.queue(name).map(|queue| Err(self.queue_full(queue)));
+                let queue = self.queue(name)?;
+                return Ok(self.check_key(queue).and(Err(self.queue_full(queue))));
             }
             more |= readable.len() < count || full_before > 0;
         }
@@ -88,6 +89,7 @@ impl Planner<'_> {
     }
 
     /// Keeps the first entries that fit in each queue, and adds the queues that take none to `full`.
+    /// A queue that lacks its encryption key takes none.
     fn keep_what_fits(
         &mut self,
         entries: &mut Vec<(StoredDeadLetter, Record)>,
@@ -103,7 +105,8 @@ impl Planner<'_> {
                 self.require_backlog(key)?;
                 self.expire_due(key)?;
             }
-            if limit == 0 || self.cache.queue(key).backlog <= Some(limit - *count) {
+            let fits = limit == 0 || self.cache.queue(key).backlog <= Some(limit - *count);
+            if fits && self.check_key(key).is_ok() {
                 entries.push((entry, record));
             } else if *count == 1 {
                 full.push(entry.queue);
@@ -165,6 +168,9 @@ impl Planner<'_> {
                     has_ttl: record.ttl_ms().is_some(),
                 }
             }))?;
+        if let Err(error) = self.check_keys(&pushes) {
+            return Ok(Err(error));
+        }
         self.free_space(&pushes)?;
         if let Some(error) = self.enforce_max_size(&pushes) {
             return Ok(Err(error));

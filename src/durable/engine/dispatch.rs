@@ -56,9 +56,7 @@ pub(super) fn plan(
         Command::Cycle(cycle) => planner.cycle(cycle)?,
         Command::Claim(claim) => Ok(Reply::Claimed(planner.claim_partitions(claim)?)),
         Command::Extend(extend) => Ok(Reply::Extended(planner.extend(extend)?)),
-        Command::Configure(configure) => {
-            Ok(Reply::Configured(Box::new(planner.configure(configure)?)))
-        }
+        Command::Configure(configure) => Ok(planner.configure(configure)?),
         Command::Replay(replay) => {
             let cancellation = request.cancellation.clone().unwrap_or_default();
             planner

@@ -17,6 +17,7 @@ mod config;
 mod connect;
 mod disk;
 mod dispatch;
+mod encrypted_queues;
 mod event_loop;
 mod job_queue;
 mod leader;

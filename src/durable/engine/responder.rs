@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::encrypted_queues::EncryptedQueues;
 use super::{EngineConfig, EngineRequest, Leadership};
 use crate::disk_reserve::DISK_FULL;
 use crate::spool::spooler::{PushToSpool, Spooler};
@@ -20,6 +21,7 @@ pub(super) struct Responder {
     status: Arc<EngineStatus>,
     leadership: Arc<Leadership>,
     pub(super) spooler: Spooler,
+    pub(super) encrypted_queues: EncryptedQueues,
     /// Pushes that will share the next spool fsync.
     buffered: Vec<EngineRequest>,
 }
@@ -36,6 +38,7 @@ impl Responder {
             status: config.status.clone(),
             leadership: config.leadership.clone(),
             spooler,
+            encrypted_queues: EncryptedQueues::default(),
             buffered: Vec::new(),
         }
     }
@@ -73,7 +76,10 @@ impl Responder {
         if self.status.disk_reserve.is_full() {
             return self.reject_for_disk(request.request_id);
         }
-        self.buffered.push(request);
+        match self.encrypted_queues.check(&request) {
+            Ok(()) => self.buffered.push(request),
+            Err(error) => self.send(request.request_id, Err(error)),
+        }
     }
 
     /// Rejects a request for lack of space. A spool would use the reserve, at once or when it is replayed.
@@ -88,6 +94,10 @@ impl Responder {
     /// Handles a request that may have been committed. A local push is spooled, and replay stores
     /// it at most once. A forwarded one is not, because its client's next push would overtake it.
     pub(super) fn report_unknown(&mut self, request: EngineRequest, error: &DbError) {
+        // The planner has rejected such a push, and only its reply depended on the commit.
+        if let Err(error) = self.encrypted_queues.check(&request) {
+            return self.send(request.request_id, Err(error));
+        }
         self.fail(request, format!("{error}; the write may or may not have been committed"), true);
     }
 

@@ -77,6 +77,7 @@ impl Engine {
         let disk = &self.config.status.disk_reserve;
         leader.scheduler.fires_timers =
             pauses_loaded && !pauses.timer_firing && !pauses.pushes && !disk.is_full();
+        leader.scheduler.may_lack_key = self.responder.encrypted_queues.may_exist();
         let cache = &mut leader.scheduler.cache;
         if pauses_loaded {
             cache.set_policies(self.config.status.policies());

@@ -22,7 +22,8 @@ use queen_types::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-const NO_KEY: &str = "the spool is encrypted, but the leader has no key; restart the leader with QUEEN_ENCRYPTION_KEY";
+const NO_KEY: &str = "a spooled message must be stored encrypted, but the leader has no key; \
+                      restart the leader with QUEEN_ENCRYPTION_KEY";
 
 type Response = Result<Bytes, String>;
 
@@ -37,7 +38,7 @@ pub(super) struct ReplayProgress {
     pub(super) in_flight: Option<StepInFlight>,
     /// When to retry, if the last step failed.
     pub(super) retry_at: Option<Instant>,
-    /// Entries per step. Halved to isolate an entry that PostgreSQL rejects.
+    /// Entries per step. Halved to isolate an entry that cannot be stored.
     step_entries: usize,
     step_size: StepSize,
     /// Why the next entry was rejected. It is dead-lettered instead of appended.
@@ -127,14 +128,14 @@ impl Engine {
                 }
                 spooler.set_position(position).map_err(|error| error.to_string())
             }
+            SpoolReplayResult::NoKey | SpoolReplayResult::Rejected(_) if entries > 1 => {
+                replay.step_entries = entries / 2;
+                Ok(())
+            }
             SpoolReplayResult::NoKey => {
                 replay.is_stuck = true;
                 self.config.status.connection.write_failed(NO_KEY);
                 Err(NO_KEY.to_owned())
-            }
-            SpoolReplayResult::Rejected(_) if entries > 1 => {
-                replay.step_entries = entries / 2;
-                Ok(())
             }
             // Many rejections in a row point to the database, and are left to the operator.
             SpoolReplayResult::Rejected(reason)

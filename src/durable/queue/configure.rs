@@ -6,10 +6,15 @@
 use super::planner::{Plan, Planner, split_queue_name};
 use super::warnings::ineffective_changes;
 use crate::storage::QueueRow;
-use crate::types::{Configure, Configured, OptionChange, QueueOptions};
+use crate::types::{Configure, Configured, OptionChange, QueueOptions, Reply};
 
 impl Planner<'_> {
-    pub(crate) fn configure(&mut self, configure: &Configure) -> Plan<Configured> {
+    pub(crate) fn configure(&mut self, configure: &Configure) -> Plan<Reply> {
+        if matches!(configure.changes.encryption, OptionChange::Set(true))
+            && !self.settings.cipher.has_key()
+        {
+            return Ok(Reply::NoEncryptionKey);
+        }
         let queue = self.queue(&configure.queue)?;
         let before = match self.cache.queue(queue).row.clone() {
             Some(row) => row,
@@ -26,24 +31,16 @@ impl Planner<'_> {
         if row.options.max_size == 0 {
             self.cache.queue_mut(queue).backlog = None;
         }
-        let unencrypted = row.options.encryption && !self.settings.cipher.has_key();
-        if unencrypted {
-            tracing::warn!(
-                queue = &*row.name,
-                "encryptionEnabled is set but QUEEN_ENCRYPTION_KEY is not; messages are stored as plain text"
-            );
-        }
         let mut warnings = configure.warnings.clone();
         warnings.extend(ineffective_changes(&configure.changes, self.options(queue)));
-        Ok(Configured {
+        Ok(Reply::Configured(Box::new(Configured {
             queue_id: row.id,
             queue: row.name,
             namespace: row.namespace,
             task: row.task,
             options: self.options(queue).clone(),
-            unencrypted,
             warnings,
-        })
+        })))
     }
 }
 

@@ -6,13 +6,15 @@
 //! copy join the pending batch.
 
 use super::batch::BYTES_PER_EXPIRY_WORK;
-use super::planner::{Plan, Planner};
+use super::planner::{Blocked, Plan, Planner};
 use super::push::{IdSource, PushKey};
 use super::settle::FailedMessage;
 use crate::cache::PartitionRef;
 use crate::storage::cipher::AssociatedData;
 use crate::storage::hash_of;
-use crate::types::{DeadLetterReason, ExpiredCounts, OnExpired, QUEUE_MODE_GROUP, Record};
+use crate::types::{
+    DeadLetterReason, ExpiredCounts, OnExpired, PayloadError, QUEUE_MODE_GROUP, Record,
+};
 
 /// A longer chain of queues is treated as a cycle.
 const REPUBLISHES_MAX: usize = 1_024;
@@ -98,6 +100,7 @@ impl Planner<'_> {
 
     /// Appends a new message to the partition of the same name in `target`. Returns `false` if that
     /// queue is full or has already republished the message, or if the payload is unreadable.
+    /// If only the encryption key is missing, sets `Needs::lacks_key`, and the message stays.
     fn republish(
         &mut self,
         source: PartitionRef,
@@ -109,11 +112,13 @@ impl Planner<'_> {
         let path = record.lifetime.as_ref().map_or(&[][..], |lifetime| &lifetime.path);
         let visited = path.as_chunks().0;
         let location = AssociatedData::stored(source.id, offset);
-        let plaintext = self.settings.cipher.decrypt(location, record.clone()).ok();
-        let Some(plaintext) = plaintext
-            .filter(|_| visited.len() < REPUBLISHES_MAX && !visited.contains(&path_entry(target)))
-        else {
+        if visited.len() >= REPUBLISHES_MAX || visited.contains(&path_entry(target)) {
             return Ok(false);
+        }
+        let plaintext = match self.settings.cipher.decrypt(location, record.clone()) {
+            Ok(plaintext) => plaintext,
+            Err(PayloadError::NoKey) => return self.wait_for_key(),
+            Err(_) => return Ok(false),
         };
         // The original transaction id could be a duplicate in the target.
         let transaction_id = format!("expired:{}:{offset}", source.id);
@@ -127,6 +132,9 @@ impl Planner<'_> {
             has_ttl: false,
         };
         let push = self.validate_pushes(std::iter::once(key))?[0];
+        if self.check_keys(&[push]).is_err() {
+            return self.wait_for_key();
+        }
         if self.check_max_size(&[push]).is_some() {
             return Ok(false);
         }
@@ -144,5 +152,10 @@ impl Planner<'_> {
         };
         self.append_all(&[push], vec![record]);
         Ok(true)
+    }
+
+    fn wait_for_key(&mut self) -> Plan<bool> {
+        self.needs.lacks_key = true;
+        Err(Blocked)
     }
 }

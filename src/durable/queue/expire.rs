@@ -134,7 +134,10 @@ impl Planner<'_> {
                 return Ok(start..end);
             };
             let result = self.expire(partition, due);
-            if is_start_live && start < first_due && std::mem::take(&mut self.needs.skips_partition)
+            if is_start_live
+                && start < first_due
+                && (std::mem::take(&mut self.needs.skips_partition)
+                    || std::mem::take(&mut self.needs.lacks_key))
             {
                 return Ok(start..end.min(first_due));
             }

@@ -64,6 +64,9 @@ impl Planner<'_> {
             (key, accepted_us(entry))
         }))?;
 
+        if self.check_keys(&pushes).is_err() {
+            return Ok(SpoolReplayResult::NoKey);
+        }
         // With a key, the spool has encrypted every payload. The queue's options do not show which
         // of them needed that, because the queue may have been changed or deleted since.
         if self.settings.cipher.has_key() {

@@ -18,6 +18,8 @@ use queen_types::BufferCharge;
 #[derive(Debug)]
 pub enum Reply {
     Configured(Box<Configured>),
+    /// `configure` has changed nothing, because it sets `encryptionEnabled` and there is no key.
+    NoEncryptionKey,
     /// One outcome per pushed message, in request order.
     Pushed(Vec<PushOutcome>),
     Popped(Box<Popped>),
@@ -47,8 +49,6 @@ pub struct Configured {
     /// Empty if the queue has no task.
     pub(crate) task: Box<str>,
     pub(crate) options: QueueOptions,
-    /// Encryption is enabled, but the broker has no key and stores plain text.
-    pub(crate) unencrypted: bool,
     /// One sentence for each requested option that does not take effect as it was sent.
     pub(crate) warnings: Vec<String>,
 }

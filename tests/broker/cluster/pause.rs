@@ -92,7 +92,7 @@ fn full_spool_of_the_leader_rejects_forwarded_pushes() {
     pair.leader.plain_client().post(PUSH, &filler).expect(201);
     let rejected = pair.follower.plain_client().post(PUSH, &push_body("x".repeat(600_000)));
     rejected.assert_error(503, "durable_unavailable");
-    assert!(rejected.text().contains("QUEEN_SPOOL_MAX_BYTES"), "{rejected:?}");
+    assert!(rejected.text().contains("is full"), "{rejected:?}");
     assert_eq!(health(&pair.follower).get("buffered"), None);
     resume_and_expect(&pair, 0..4);
 }

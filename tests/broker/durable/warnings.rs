@@ -32,7 +32,6 @@ fn durable_options_without_effect_warn() {
         (json!({"ttlSeconds": 9, "maxWaitTimeSeconds": 5}), "5000 ms"),
         (json!({"minPopWaitTime": 90_000}), "set to 60000"),
         (json!({"dedupWindowSeconds": -1}), "set to 0"),
-        (json!({"encryptionEnabled": true}), "QUEEN_ENCRYPTION_KEY"),
     ] {
         assert_warns(&configure("replace", options), expected);
     }

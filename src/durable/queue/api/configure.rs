@@ -22,8 +22,8 @@ use queen_types::limits::{self, DURABLE_SECONDS_MAX};
 
 const SINK_HOLD_SECONDS_MIN: u32 = 60;
 
-const NO_KEY_WARNING: &str = "encryptionEnabled has no effect because QUEEN_ENCRYPTION_KEY is not \
-                              set; messages are stored as plain text";
+pub(crate) const NO_KEY: &str = "encryptionEnabled needs a key; set QUEEN_ENCRYPTION_KEY on every \
+                                 broker, or leave the option out";
 
 #[derive(Deserialize, JsonSchema)]
 struct ConfigureBody {
@@ -380,9 +380,6 @@ struct ConfigureResponse<'a> {
     options: EffectiveOptions<'a>,
     /// Names `retryLimit` and `retryDelay` while they are unset, and so have only nominal values.
     unset_options: Vec<&'static str>,
-    /// Set if encryption has no effect. `warnings` repeats it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    warning: Option<&'static str>,
     /// The options that do not take effect as they were sent, if any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<&'a str>,
@@ -399,7 +396,6 @@ struct EffectiveOptions<'a> {
 pub(crate) fn response(configured: &Configured) -> JsonResponse {
     let namespace = &*configured.namespace;
     let task = &*configured.task;
-    let warning = configured.unencrypted.then_some(NO_KEY_WARNING);
     JsonResponse::ok(&ConfigureResponse {
         configured: true,
         queue_id: configured.queue_id.to_string(),
@@ -414,8 +410,7 @@ pub(crate) fn response(configured: &Configured) -> JsonResponse {
             task,
         },
         unset_options: unset_options(&configured.options),
-        warning,
-        warnings: configured.warnings.iter().map(String::as_str).chain(warning).collect(),
+        warnings: configured.warnings.iter().map(String::as_str).collect(),
     })
 }
 

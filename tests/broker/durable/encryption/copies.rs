@@ -4,7 +4,7 @@ use super::*;
 use crate::tenant::{column, payload, schedule, with};
 
 impl Deployment {
-    fn with_encrypted_queue() -> Deployment {
+    pub(super) fn with_encrypted_queue() -> Deployment {
         let env = Deployment::start(KEY);
         env.configure(json!({"encryptionEnabled": true}));
         env
@@ -12,25 +12,25 @@ impl Deployment {
 
     /// Waits for the one message of `queue`, and checks that it is stored encrypted.
     #[track_caller]
-    fn assert_encrypted_copy(&self, queue: &str, id: &str) {
+    pub(super) fn assert_encrypted_copy(&self, queue: &str, id: &str) {
         let query = "wait=true&timeout=20000&autoAck=true&batch=1";
         let popped = self.get(&format!("pop/queue/{queue}?{query}")).expect(200);
         assert_eq!(column(&popped["messages"], "data"), [secret_payload(id)]);
         assert!(!self.database_has_plaintext());
     }
 
-    fn wait_for_dead_letter(&self) -> Value {
+    pub(super) fn wait_for_dead_letter(&self) -> Value {
         eventually_within(WAIT_TIMEOUT, "there is a dead letter", || {
             self.get("dlq").expect(200)["total"] == 1
         });
         self.get("dlq").expect(200)["messages"][0].take()
     }
 
-    fn pause_timers(&self, paused: bool) {
+    pub(super) fn pause_timers(&self, paused: bool) {
         self.post("system/kv-timers", &json!({"timersFireEnabled": !paused})).expect(200);
     }
 
-    fn schedule(&self, id: &str) {
+    pub(super) fn schedule(&self, id: &str) {
         let timer = with(schedule(id, 1), payload(secret_payload(id).to_string()));
         self.post("timers", &json!([with(timer, json!({"queue": self.queue}))])).expect(200);
     }
@@ -57,7 +57,7 @@ fn forwarded_messages_stay_encrypted() {
     // The target's own messages are not encrypted, so they need no key.
     env.post("push", &json!({"items": [{"queue": "last", "partition": "p", "payload": 1}]}))
         .expect(201);
-    env.restart_and_wait("");
+    env.restart_without_key();
     assert_eq!(env.get("pop/queue/last").expect(200)["messages"][0]["data"], 1);
 }
 
@@ -108,20 +108,18 @@ fn spooled_messages_stay_encrypted() {
 
 #[test]
 fn spool_waits_for_a_leader_with_a_key() {
-    let mut env = Deployment::start("");
-    let keyless = std::mem::replace(
-        &mut env.broker,
-        durable_broker(&env.database).set("QUEEN_ENCRYPTION_KEY", KEY).start(),
-    );
-    wait_until_drained(&env.broker);
+    let mut env = Deployment::start(KEY);
     env.post("system/maintenance", &json!({"enabled": true})).expect(200);
     assert_eq!(env.push("a"), "buffered");
-    env.post("system/maintenance", &json!({"enabled": false})).expect(200);
-    eventually_within(WAIT_TIMEOUT, "health names the missing key", || {
-        assert!(!env.database_has_plaintext());
-        let health = env.broker.plain_client().get("/health").json();
-        health["reason"].to_string().contains("QUEEN_ENCRYPTION_KEY")
+    env.broker.terminate();
+    let keyless = durable_broker(&env.database).start();
+    eventually_within(WAIT_TIMEOUT, "the broker without a key leads", || {
+        keyless.plain_client().get("/health").json()["role"] == "leader"
     });
+    env.broker = builder(&env.database, &env.data_dir, KEY).start();
+    env.post("system/maintenance", &json!({"enabled": false})).expect(200);
+    wait_for_missing_key(&env.broker);
+    assert!(!env.database_has_plaintext());
 
     keyless.terminate();
     wait_until_drained(&env.broker);

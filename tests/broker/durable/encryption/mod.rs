@@ -2,6 +2,7 @@
 //! cannot be decrypted causes an error without being consumed.
 
 mod copies;
+mod missing_key;
 
 use serde_json::{Value, json};
 
@@ -53,6 +54,13 @@ impl Deployment {
     fn restart_and_wait(&mut self, key: &str) {
         self.restart(key);
         wait_until_drained(&self.broker);
+    }
+
+    /// For a broker that has a queue with `encryptionEnabled`.
+    #[track_caller]
+    fn restart_without_key(&mut self) {
+        self.restart("");
+        wait_for_missing_key(&self.broker);
     }
 
     fn post(&self, path: &str, body: &Value) -> Response {
@@ -132,6 +140,15 @@ fn builder(database: &Database, data_dir: &DataDir, key: &str) -> BrokerBuilder 
         .set("QUEEN_ENCRYPTION_KEY", key)
 }
 
+#[track_caller]
+fn wait_for_missing_key(broker: &Broker) {
+    eventually_within(WAIT_TIMEOUT, "health names the missing key", || {
+        let health = broker.plain_client().get("/health").json();
+        health["status"] == "degraded"
+            && health["reason"].to_string().contains("QUEEN_ENCRYPTION_KEY")
+    });
+}
+
 fn secret_payload(id: &str) -> Value {
     json!({"word": format!("{SECRET} {id}")})
 }
@@ -149,7 +166,6 @@ fn payloads_are_encrypted_and_readable_on_every_route() {
     let mut env = Deployment::start(KEY);
     let response = env.configure(json!({"encryptionEnabled": true}));
     assert_eq!(response["options"]["encryptionEnabled"], true);
-    assert_eq!(response.get("warning"), None);
     for id in ["a", "b", "c"] {
         assert_eq!(env.push(id), "queued");
     }
@@ -218,7 +234,11 @@ fn wrong_or_missing_key_consumes_nothing() {
     });
     env.post("ack", &ack).expect(200);
     for (key, fragment) in [(OTHER_KEY, "another key"), ("", "this broker has no key")] {
-        env.restart_and_wait(key);
+        if key.is_empty() {
+            env.restart_without_key();
+        } else {
+            env.restart_and_wait(key);
+        }
         let code = "wrong_encryption_key";
         for query in ["batch=1", "autoAck=true", "wait=true&timeout=60000", "batch=1&partitions=9"]
         {
@@ -394,20 +414,13 @@ fn spool_is_encrypted_and_waits_for_its_key() {
 }
 
 #[test]
-fn missing_key_warns_and_stores_plaintext() {
+fn changing_the_option_leaves_messages_readable() {
     let mut env = Deployment::start("");
-    let response = env.configure(json!({"encryptionEnabled": true}));
-    assert_eq!(response["options"]["encryptionEnabled"], true);
-    let warning = response["warning"].as_str().unwrap();
-    assert!(warning.contains("QUEEN_ENCRYPTION_KEY"), "{warning}");
-    eventually_within(WAIT_TIMEOUT, "the warning is logged", || {
-        let log = env.broker.output();
-        log.contains("messages are stored as plain text")
-    });
     env.push("a");
     assert!(env.database_has_plaintext());
     // Plaintext messages stay readable once a key is set.
     env.restart_and_wait(KEY);
+    env.configure(json!({"encryptionEnabled": true}));
     env.push("b");
     assert_eq!(env.pop_ids("g", "batch=9&autoAck=true"), ["a", "b"]);
     // Encrypted messages stay readable after the option is disabled.

@@ -79,6 +79,8 @@ def measure(run, placement, pipeline, acked_batch):
     expected = mean(owner(queue, shards) != each["shard"] for each in generators for queue in each["queues"])
     crossed = frames / FRAMES_PER_CROSSING / requests
     # In a tiny round, the scrapes and the pushes in progress are a larger share of the requests.
-    if abs(crossed - expected) > (0.2 if run.is_tiny else 0.02):
+    tolerance = 0.2 if run.is_tiny else 0.02
+    # The pushes of a pipeline may share their frames.
+    if not (expected - tolerance) / pipeline <= crossed <= expected + tolerance:
         raise RunError(f"{crossed:.0%} of the requests crossed shards instead of {expected:.0%}")
     return requests, cpu_ns / requests / 1000

@@ -5,6 +5,7 @@ use queen_types::RequestId;
 
 /// A larger batch saves little, and is less likely to fit its queue.
 const MESSAGES_MAX: usize = 256;
+const MESSAGES_RESERVED: usize = 15;
 
 /// Pushes to one partition with equally many messages and no TTLs of their own, so that they have the
 /// same response if they are stored together.
@@ -35,6 +36,9 @@ impl<'a> JoinedPushes<'a> {
         if can_join {
             assert_eq!(next.request_id, self.request_id.nth(self.request_id.requests()));
             self.request_id.followers += 1;
+            if self.request_id.followers == 1 {
+                push.payloads.reserve(MESSAGES_RESERVED);
+            }
             push.payloads.append(&mut added.payloads);
         }
         can_join

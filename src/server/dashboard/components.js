@@ -25,7 +25,7 @@ export const ifCounted = (row, value) => (row.partial ? html`<span class="muted"
 export const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 
 /** The warnings of a response, or of the items of a push response. */
-export const warningsOf = (response) => [response].flat().flatMap((item) => item?.warnings ?? item?.warning ?? []);
+export const warningsOf = (response) => [response].flat().flatMap((item) => item?.warnings ?? []);
 
 export const time = (iso) => iso && html`<time title=${iso}>${new Date(iso).toLocaleString()}</time>`;
 

@@ -22,12 +22,12 @@ fn statuses(responses: &[Response]) -> Vec<u16> {
 }
 
 /// Pushes that mostly resemble the previous one, with some that are invalid, empty or publishes.
-fn random_pushes(seed: u64, queue: &str) -> Vec<Value> {
+fn random_pushes(seed: u64, queue: &str, partitions: usize) -> Vec<Value> {
     let mut random = fastrand::Rng::with_seed(seed);
     let (mut partition, mut count) = ("a", 1);
     let next = |number: u64| {
         if random.u8(..6) == 0 {
-            (partition, count) = (["a", "b", "c"][random.usize(..3)], random.usize(1..4));
+            (partition, count) = (["a", "b", "c"][random.usize(..partitions)], random.usize(1..4));
         }
         let payload = json!(format!("{number}{}", "x".repeat(random.usize(..90))));
         let mut body = push(queue, &vec![payload; count]);
@@ -70,9 +70,11 @@ fn compare_with_single_requests(broker: &Broker, new_name: impl Fn() -> String) 
         for name in [&pipelined, &single] {
             broker.queue_named(name).configure(options.clone());
         }
+        // Pushes to different shards run concurrently, so they would race for a limit.
+        let partitions = if options.to_string().contains("max") { 1 } else { 3 };
         let mut client = broker.client();
-        let together = client.try_push_all(&random_pushes(seed, &pipelined));
-        let alone = random_pushes(seed, &single);
+        let together = client.try_push_all(&random_pushes(seed, &pipelined, partitions));
+        let alone = random_pushes(seed, &single, partitions);
         let alone = Vec::from_iter(alone.iter().map(|body| client.post(PUSH, body)));
         let (together, alone) =
             (outcome(broker, &pipelined, &together), outcome(broker, &single, &alone));
@@ -97,8 +99,7 @@ fn results_are_the_same_in_a_cluster() {
 fn each_waiting_pop_gets_one_push() {
     each_setup(|broker| {
         let queue = broker.queue("pipelined");
-        let query = format!("batch=10&partition=Default&{}", super::UNTIL_WOKEN);
-        let mut pops = [0, 1].map(|_| queue.park(broker.client(), &query));
+        let mut pops = [0, 1].map(|_| queue.park(broker.client(), "batch=10&partition=Default"));
         broker.client().push_all(&single_pushes(&queue.name, 8));
         assert_eq!(pops.each_mut().map(|pop| pop.message().payload), [0, 1]);
         assert_eq!(queue.pop_payloads("batch=10"), numbers(2..8));

@@ -16,6 +16,24 @@ pub(crate) struct DeferredReply {
     pub(crate) reply: Reply,
 }
 
+impl DeferredReply {
+    /// Returns the reply to each request, including the followers.
+    pub(crate) fn split(self) -> Vec<DeferredReply> {
+        if self.request_id.followers == 0 {
+            return vec![self];
+        }
+        let copy = |index| {
+            let reply = match &self.reply {
+                Reply::Pushed(pushed) => Reply::Pushed(*pushed),
+                Reply::Rejected(err) => Reply::Rejected(err.clone()),
+                other => panic!("joined pushes got {other:?}"),
+            };
+            DeferredReply { request_id: self.request_id.nth(index), reply }
+        };
+        (0..self.request_id.requests()).map(copy).collect()
+    }
+}
+
 pub(crate) fn submit(
     core: &mut ShardCore,
     now: MonoTime,

@@ -38,7 +38,7 @@ use crate::{FAILURES_MAX, default_seeds, env_number};
 const SEEDS: u64 = 5_000;
 
 /// Situations that at least one seed must exercise.
-const REQUIRED_COVERAGE: [&str; 34] = [
+const REQUIRED_COVERAGE: [&str; 37] = [
     "forwarded command",
     "stalled core",
     "delete with waiters on several cores",
@@ -73,6 +73,9 @@ const REQUIRED_COVERAGE: [&str; 34] = [
     "expiry reply",
     "windows closed",
     "partition collected early",
+    "joined pushes stored",
+    "joined pushes rejected",
+    "joined push ran alone",
 ];
 
 type Coverage = BTreeMap<&'static str, u64>;

@@ -394,7 +394,7 @@ impl Workload {
 
     fn request(&mut self, core: usize, action: Action, mut name: Name) -> CheckResult {
         let (kind, command) = match action {
-            Action::Push => self.push(core, name),
+            Action::Push => return self.push(core, name),
             Action::Pop => self.pop(name),
             Action::Ack if self.received.is_empty() => return Ok(()),
             Action::Ack => {
@@ -406,9 +406,13 @@ impl Workload {
             _ => self.admin_command(action, name),
         };
         let request_id = self.world.submit(core, name, kind, command)?;
+        self.add_recent(request_id);
+        Ok(())
+    }
+
+    fn add_recent(&mut self, request_id: RequestId) {
         self.recent.insert(0, request_id);
         self.recent.truncate(RECENT_REQUESTS);
-        Ok(())
     }
 
     fn pause(&mut self) -> CheckResult {
@@ -477,20 +481,29 @@ impl Workload {
         self.random.below(self.groups as u64) as usize
     }
 
-    fn push(&mut self, core: usize, (tenant, queue): Name) -> (Kind, Command<'static>) {
+    /// Submits a push, or several that a pipeline has joined.
+    fn push(&mut self, core: usize, (tenant, queue): Name) -> CheckResult {
         let partition = self.partition();
         let count: usize = *self.random.skewed(&[1, 2, 3, 5, 8]);
-        let widths: Vec<usize> = (0..count).map(|_| self.random.between(6, 30) as usize).collect();
+        let requests = if self.random.chance(15) { self.random.between(2, 5) } else { 1 };
         let location = PartitionKey { tenant, queue, partition };
         let step = self.world.step() + 1;
-        let (push, payloads) = self.world.history.push((location, core), step, &widths);
+        let (mut kinds, mut payloads) = (Vec::new(), Vec::new());
+        for _ in 0..requests {
+            let widths = Vec::from_iter((0..count).map(|_| self.random.between(6, 30) as usize));
+            let (push, added) = self.world.history.push((location, core), step, &widths);
+            kinds.push(Kind::Push(push));
+            payloads.extend(added);
+        }
         let command = Command::Push(Push {
             queue: QueueName::new(queue).expect("a name"),
             partition: PartitionName::new(partition).expect("a name"),
             payloads,
             ttls_ms: Vec::new(),
         });
-        (Kind::Push(push), command)
+        let request_id = self.world.submit_joined(core, (tenant, queue), &kinds, command)?;
+        self.add_recent(request_id);
+        Ok(())
     }
 
     fn pop(&mut self, (_, queue): Name) -> (Kind, Command<'static>) {

@@ -207,10 +207,22 @@ impl World {
     pub(crate) fn submit(
         &mut self,
         core: usize,
-        (tenant, queue): (TenantId, &'static str),
+        name: (TenantId, &'static str),
         kind: Kind,
         command: Command<'_>,
     ) -> Result<RequestId, String> {
+        self.submit_joined(core, name, &[kind], command)
+    }
+
+    /// Submits one command for the requests of `kinds`, and returns the id of the first.
+    pub(crate) fn submit_joined(
+        &mut self,
+        core: usize,
+        (tenant, queue): (TenantId, &'static str),
+        kinds: &[Kind],
+        command: Command<'_>,
+    ) -> Result<RequestId, String> {
+        let kind = &kinds[0];
         let queue_history = self.queue_history(tenant, queue);
         queue_history.resets |= matches!(kind, Kind::Reset);
         queue_history.deletes |= matches!(kind, Kind::Delete);
@@ -224,40 +236,49 @@ impl World {
             core: core as u16,
             connection: self.clients,
             request: 0,
-            followers: 0,
+            followers: (kinds.len() - 1) as u8,
             generation: 0,
-        };
-        let mut pending = Request {
-            tenant,
-            queue,
-            kind,
-            core,
-            issued: self.mesh.now,
-            issued_step: self.step,
-            forwarded: false,
-            half_closed: false,
-            quiesced_at: None,
         };
         self.log(|| format!("{} at {core}: {command:?}", self.clients));
         let now = self.mesh.now_of(core);
-        match submit(&mut self.mesh.cores[core], now, request_id, tenant, command) {
-            Submission::Ready(reply) => self.check_reply(core, &pending, reply, true)?,
-            Submission::Parked => {
-                self.open.insert(request_id, pending);
-            }
-            Submission::Pending | Submission::Brief => {
-                pending.forwarded = true;
-                self.open.insert(request_id, pending);
+        let outcome = submit(&mut self.mesh.cores[core], now, request_id, tenant, command);
+        for (index, kind) in kinds.iter().enumerate() {
+            let pending = Request {
+                tenant,
+                queue,
+                kind: kind.clone(),
+                core,
+                issued: self.mesh.now,
+                issued_step: self.step,
+                forwarded: matches!(outcome, Submission::Pending | Submission::Brief),
+                half_closed: false,
+                quiesced_at: None,
+            };
+            self.open.insert(request_id.nth(index), pending);
+        }
+        if let Submission::Ready(reply) = outcome {
+            for DeferredReply { request_id, reply } in (DeferredReply { request_id, reply }).split()
+            {
+                let pending = self.open.remove(&request_id).expect("inserted above");
+                self.check_reply(core, &pending, reply, true)?;
             }
         }
         self.end_iteration(core)?;
-        Ok(request_id)
+        Ok(request_id.nth(0))
     }
 
     /// Collects a core's replies, delivers its wake-ups and polls the registry.
     fn end_iteration(&mut self, core: usize) -> CheckResult {
         while let Some(deferred) = next_reply(&mut self.mesh.cores[core]) {
-            self.on_deferred_reply(core, deferred)?;
+            match (deferred.request_id.followers, &deferred.reply) {
+                (0, _) if deferred.request_id.request > 0 => self.cover("joined push ran alone"),
+                (0, _) => {}
+                (_, Reply::Pushed(_)) => self.cover("joined pushes stored"),
+                _ => self.cover("joined pushes rejected"),
+            }
+            for deferred in deferred.split() {
+                self.on_deferred_reply(core, deferred)?;
+            }
         }
         if self.mesh.cores[core].mesh().overflow_len() > 0 {
             self.cover("channel overflow");

@@ -20,7 +20,7 @@ pub(crate) struct Amount {
 
 impl Amount {
     fn add(&mut self, push: StoredPush) {
-        self.messages += u64::from(push.pushed.count);
+        self.messages += push.messages();
         self.bytes += push.bytes;
     }
 }
@@ -48,8 +48,17 @@ pub(crate) struct EvictionStatus {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StoredPush {
     pub(crate) request_id: RequestId,
+    /// The response to each request.
     pub(crate) pushed: Pushed,
+    /// Includes the followers.
     pub(crate) bytes: u64,
+}
+
+impl StoredPush {
+    /// Includes the followers.
+    fn messages(self) -> u64 {
+        u64::from(self.pushed.count) * self.request_id.requests() as u64
+    }
 }
 
 /// The state of a queue's eviction, which all shards share. The lock is never held while messages are
@@ -117,7 +126,7 @@ impl Overdraft {
         let excess = excess();
         while let Some(&first) = state.pushes.front() {
             let later = Amount {
-                messages: state.total.messages - u64::from(first.pushed.count),
+                messages: state.total.messages - first.messages(),
                 bytes: state.total.bytes - first.bytes,
             };
             if excess.messages > later.messages || excess.bytes > later.bytes {

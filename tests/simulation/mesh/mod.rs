@@ -16,6 +16,7 @@ mod generations;
 mod history;
 mod hops;
 mod inboxes;
+mod joined_pushes;
 mod large_queues;
 mod late_groups;
 mod oversized_batches;

@@ -321,11 +321,7 @@ impl<S: HttpService> ConnectionTask<S> {
             if self.order.hold(self.core.service(), &self.handle, &head) {
                 return Dispatch::Progress;
             }
-            let (taken_bytes, largest_bytes) =
-                self.call_run(&head, length..total).unwrap_or_else(|| {
-                    self.call(&head, Body::Borrowed(body), None, total == unread.len());
-                    (total, total)
-                });
+            let (taken_bytes, largest_bytes) = self.call_buffered(&head, length..total);
             self.request_len = 0;
             self.continue_due = false;
             self.largest_request_bytes = self.largest_request_bytes.max(largest_bytes);

@@ -4,8 +4,8 @@
 use std::ops::Range;
 
 use super::ConnectionTask;
-use crate::HttpService;
 use crate::registry::{HandleOf, Shared};
+use crate::{Body, HttpService};
 use queen_http::{Head, HeadPattern, ResponseStyle};
 use queen_types::{RequestId, RequestTag};
 
@@ -25,10 +25,20 @@ pub struct Run<'a, S: HttpService> {
 }
 
 impl<S: HttpService> ConnectionTask<S> {
-    /// Offers the service a run that starts with the next request, which has `head` and `body`.
-    /// Returns the bytes of all requests that it has taken and of the largest, or `None` for none.
+    /// Passes the next request of the input to the service, with those of its run that the service
+    /// takes. Returns the size of them all, and of the largest.
     #[inline]
-    pub(super) fn call_run(&self, head: &Head<'_>, body: Range<usize>) -> Option<(usize, usize)> {
+    pub(super) fn call_buffered(&self, head: &Head<'_>, body: Range<usize>) -> (usize, usize) {
+        let (input, end) = (self.input.unread(), body.end);
+        self.call_run(head, body.clone()).unwrap_or_else(|| {
+            self.call(head, Body::Borrowed(&input[body]), None, end == input.len());
+            (end, end)
+        })
+    }
+
+    /// Returns `None` if the request starts no run, or the service has taken none of it.
+    #[inline]
+    fn call_run(&self, head: &Head<'_>, body: Range<usize>) -> Option<(usize, usize)> {
         let (core, handle, input) = (&*self.core, &*self.handle, self.input.unread());
         if body.end == input.len() || !core.service().takes_runs(head) {
             return None;

@@ -33,7 +33,7 @@ def save(broker, fixture):
     lines = (line for line in dump.splitlines(keepends=True) if not line.startswith(("\\restrict", "\\unrestrict")))
     (fixture / "database.sql").write_text("".join(lines))
     # The tests replay it into an external database.
-    ignored = shutil.ignore_patterns("lock", "uses-embedded-database")
+    ignored = shutil.ignore_patterns("lock", "spooled-for-embedded-database")
     shutil.copytree(broker.spool_dir, fixture / "spool", ignore=ignored)
     # The prototype has no command for backups.
     if broker.schema_version() > 0:

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::os::fd::AsRawFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -106,21 +106,20 @@ impl Database {
 /// An embedded server that no broker is using. It runs until this is dropped.
 struct TemporaryServer {
     server: EmbeddedPostgres,
-    /// The data directory, if this command has created it.
-    new_dir: Option<PathBuf>,
+    unused_dir: Option<UnusedDir>,
 }
 
 impl TemporaryServer {
     /// Returns `None` if a broker is using the data directory.
     fn start(config: EmbeddedConfig, signals: &Signals) -> CliResult<Option<TemporaryServer>> {
-        let is_new = fs::symlink_metadata(&config.data_dir)
-            .is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-        let new_dir = is_new.then(|| config.data_dir.clone());
+        let unused_dir = UnusedDir::at(&config.data_dir);
         let mut temporary = match EmbeddedPostgres::open(config) {
-            Ok(server) => TemporaryServer { server, new_dir },
+            Ok(server) => TemporaryServer { server, unused_dir },
             Err(EmbeddedError::Locked { .. }) => return Ok(None),
             Err(error) => {
-                remove_if_unused(new_dir);
+                if let Some(dir) = &unused_dir {
+                    dir.reset();
+                }
                 return Err(failed(error));
             }
         };
@@ -138,18 +137,38 @@ impl Drop for TemporaryServer {
         self.server.stop(STOP_TIMEOUT);
         // A cluster that remains is still marked as unfinished, so brokers reject it.
         let _ = self.server.discard_unfinished_restore();
-        remove_if_unused(self.new_dir.take());
+        if let Some(dir) = &self.unused_dir {
+            dir.reset();
+        }
     }
 }
 
-/// Removes a data directory that a failed restore has created.
-fn remove_if_unused(new_dir: Option<PathBuf>) {
-    if let Some(dir) = new_dir.filter(|dir| lacks_cluster(dir)) {
+/// A data directory that was missing or empty before this command.
+struct UnusedDir {
+    path: PathBuf,
+    was_missing: bool,
+}
+
+impl UnusedDir {
+    fn at(path: &Path) -> Option<UnusedDir> {
+        let was_missing =
+            fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        let is_empty = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
+        (was_missing || is_empty).then(|| UnusedDir { path: path.to_owned(), was_missing })
+    }
+
+    /// Removes the files of a failed restore.
+    fn reset(&self) {
+        if !lacks_cluster(&self.path) {
+            return;
+        }
         // Only the lock, the log and the like. A subdirectory would belong to another process.
-        for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
+        for entry in fs::read_dir(&self.path).into_iter().flatten().flatten() {
             let _ = fs::remove_file(entry.path());
         }
-        let _ = fs::remove_dir(dir);
+        if self.was_missing {
+            let _ = fs::remove_dir(&self.path);
+        }
     }
 }
 
@@ -182,7 +201,7 @@ impl Target {
                     let text = error.to_string();
                     let is_tls = text.contains("SSL") || text.contains("certificate");
                     errors.push(text);
-                    errors.extend(target.options.tls_remedy().filter(|_| is_tls).map(Into::into));
+                    errors.extend(target.options.tls_remedy().filter(|_| is_tls));
                 }
             }
         }

@@ -155,7 +155,7 @@ impl Loader {
 
     /// Collects the TLS settings, translating the switches to a libpq `sslmode`.
     fn tls_settings(&mut self, args: &PostgresArgs) -> ConnectSettings {
-        // libpq's variable may be meant for other programs, so it yields to `PG_USE_SSL`.
+        // libpq's variables may be meant for other programs, so they yield to our own settings.
         let has_own_mode = self.is_set("PG_SSLMODE") && self.source("PG_SSLMODE") != "PGSSLMODE";
         if has_own_mode {
             self.ignore_invalid("PG_SSLMODE is set", &["PG_USE_SSL", "PG_SSL_REJECT_UNAUTHORIZED"]);
@@ -163,6 +163,10 @@ impl Loader {
             self.ignore_invalid("PG_USE_SSL is off", &["PG_SSL_REJECT_UNAUTHORIZED"]);
         }
         let mut ssl_root_cert = args.pg_sslrootcert.clone();
+        if (has_own_mode || args.pg_use_ssl) && self.source("PG_SSLROOTCERT") == "PGSSLROOTCERT" {
+            // This value conflicts with every mode but `verify-full`, which defaults to it.
+            ssl_root_cert.take_if(|roots| roots == "system");
+        }
         let ssl_mode = if has_own_mode || !args.pg_use_ssl {
             args.pg_sslmode.clone()
         } else if args.pg_ssl_reject_unauthorized {
@@ -243,6 +247,7 @@ mod tests {
             (("PG_SSL_REJECT_UNAUTHORIZED", "no"), "require", None),
             (("PG_SSLMODE", "verify-ca"), "verify-ca", None),
             (("PGSSLMODE", "disable"), "verify-full", Some("system")),
+            (("PGSSLROOTCERT", "system"), "verify-full", Some("system")),
         ] {
             let settings = server(load(&[("PG_DB", "x"), ("PG_USE_SSL", "true"), extra], true));
             assert_eq!(settings.database.as_deref(), Some("x"));

@@ -162,6 +162,7 @@ pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, DbEr
     let limit = options.limit.current();
     let mut errors = Vec::new();
     let mut have_all_timed_out = true;
+    let mut has_tls_failed = false;
     let mut unverified_hosts = 0;
     for endpoint in &options.endpoints {
         let start = Instant::now();
@@ -173,6 +174,7 @@ pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, DbEr
             Err(error) => error,
         };
         have_all_timed_out &= cause == Cause::Timeout;
+        has_tls_failed |= cause == Cause::UnusableTls;
         if cause == Cause::UnusableTls && options.is_verified_by_default(endpoint) {
             unverified_hosts += 1;
         }
@@ -185,7 +187,7 @@ pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, DbEr
     if have_all_timed_out {
         options.limit.on_timeout(limit);
     }
-    errors.extend(options.tls_remedy().filter(|_| unverified_hosts > 0).map(str::to_owned));
+    errors.extend(options.tls_remedy().filter(|_| has_tls_failed));
     let reason = format!("cannot connect to PostgreSQL: {}", errors.join("; "));
     if unverified_hosts == options.endpoints.len() {
         return Err(DbError::incompatible(reason));

@@ -16,30 +16,9 @@ pub enum DatabaseKind {
 }
 
 impl DatabaseKind {
-    /// Returns `None` if `dir` is new, unreadable, or from a release that kept no record.
-    pub fn recorded_in(dir: &Path) -> Option<DatabaseKind> {
-        let kinds = [DatabaseKind::External, DatabaseKind::Embedded];
-        kinds.into_iter().find(|kind| kind.record_path(dir).exists())
-    }
-
-    pub fn record_path(self, dir: &Path) -> PathBuf {
-        dir.join(format!("uses-{self}-database"))
-    }
-
-    /// Durably replaces the record of the existing directory `dir`.
-    pub fn record_in(self, dir: &Path) -> io::Result<()> {
-        let path = self.record_path(dir);
-        match DatabaseKind::recorded_in(dir) {
-            Some(kind) if kind == self => return Ok(()),
-            Some(kind) => fs::rename(kind.record_path(dir), path)?,
-            None => {
-                let file = File::create_new(path)?;
-                let owner = fs::metadata(dir)?;
-                // Only root may do this, and the record works with any owner.
-                let _ = fchown(file, Some(owner.uid()), Some(owner.gid()));
-            }
-        }
-        File::open(dir)?.sync_all()
+    /// Records that the spool in `spool_dir` is for this kind of database.
+    pub fn record_in(self, spool_dir: &Path) -> io::Result<()> {
+        KindRecord::of_spool(spool_dir).write(self)
     }
 
     /// Checks that the messages of the spool in `dir` may be replayed into this kind of database.
@@ -47,7 +26,8 @@ impl DatabaseKind {
     /// # Errors
     /// The problem and its remedies, for operators.
     pub fn check_spool(self, dir: &Path) -> Result<(), String> {
-        let Some(owner) = DatabaseKind::recorded_in(dir).filter(|kind| *kind != self) else {
+        let record = KindRecord::of_spool(dir);
+        let Some(owner) = record.read().filter(|kind| *kind != self) else {
             return Ok(());
         };
         let remedy = match owner {
@@ -59,7 +39,67 @@ impl DatabaseKind {
              replayed, or move the spool away. If the {self} database was restored from that one, \
              delete {}",
             dir.display(),
-            owner.record_path(dir).display()
+            record.path(owner).display()
         ))
+    }
+}
+
+/// Checks that the messages of the spool in `dir` may be replayed into an embedded database that
+/// has yet to be created. Without a record, they are presumably for a database that exists.
+///
+/// # Errors
+/// The problem and its remedies, for operators.
+pub fn check_spool_for_new_cluster(dir: &Path) -> Result<(), String> {
+    let record = KindRecord::of_spool(dir);
+    if record.read().is_some() {
+        return Ok(());
+    }
+    Err(format!(
+        "the spool in {} has pending messages, but there is no embedded database; set DATABASE_URL \
+         or PG_HOST, or run `queen restore`. To replay them into an empty database, create the file \
+         {}",
+        dir.display(),
+        record.path(DatabaseKind::Embedded).display()
+    ))
+}
+
+/// The two records have different names, because the spool may be directly in the data directory.
+pub(crate) struct KindRecord<'a> {
+    dir: &'a Path,
+    prefix: &'static str,
+}
+
+impl KindRecord<'_> {
+    pub(crate) fn of_data_dir(dir: &Path) -> KindRecord<'_> {
+        KindRecord { dir, prefix: "uses" }
+    }
+
+    fn of_spool(dir: &Path) -> KindRecord<'_> {
+        KindRecord { dir, prefix: "spooled-for" }
+    }
+
+    /// Returns `None` if the directory is new, unreadable, or from a release that kept no record.
+    pub(crate) fn read(&self) -> Option<DatabaseKind> {
+        let kinds = [DatabaseKind::External, DatabaseKind::Embedded];
+        kinds.into_iter().find(|&kind| self.path(kind).exists())
+    }
+
+    pub(crate) fn path(&self, kind: DatabaseKind) -> PathBuf {
+        self.dir.join(format!("{}-{kind}-database", self.prefix))
+    }
+
+    /// Durably replaces the record. The directory must exist.
+    pub(crate) fn write(&self, kind: DatabaseKind) -> io::Result<()> {
+        match self.read() {
+            Some(recorded) if recorded == kind => return Ok(()),
+            Some(recorded) => fs::rename(self.path(recorded), self.path(kind))?,
+            None => {
+                let file = File::create_new(self.path(kind))?;
+                let owner = fs::metadata(self.dir)?;
+                // Only root may do this, and the record works with any owner.
+                let _ = fchown(file, Some(owner.uid()), Some(owner.gid()));
+            }
+        }
+        File::open(self.dir)?.sync_all()
     }
 }

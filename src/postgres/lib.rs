@@ -24,7 +24,7 @@ mod unsupported;
 pub use availability::{ActiveEndpoint, ConnectionHealth, ConnectionStatus};
 pub use availability::{Backoff, EndpointState};
 pub use connection::{CANCEL_TIMEOUT_MS, hide_quoted};
-pub use database_kind::DatabaseKind;
+pub use database_kind::{DatabaseKind, check_spool_for_new_cluster};
 pub use embedded::{
     Address, ClientTools, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, Progress,
     Started, Stopped, Volume, VolumeSpace, address_in, default_data_dir, find_client_tools,

@@ -29,9 +29,9 @@ const ROOT_CERTIFICATE: &str = ".postgresql/root.crt";
 const CLIENT_CERTIFICATE: &str = ".postgresql/postgresql.crt";
 const CLIENT_KEY: &str = ".postgresql/postgresql.key";
 
-const TLS_REMEDY: &str = "a remote host needs verified TLS by default; set sslrootcert to the \
-    certificate of its CA, sslmode=require to encrypt without verifying, or sslmode=disable for \
-    plain text (in DATABASE_URL, or as PG_SSLROOTCERT and PG_SSLMODE)";
+const TLS_REMEDY: &str = "set sslrootcert to the certificate of the server's CA, sslmode=require to \
+    encrypt without verifying, or sslmode=disable for plain text (in DATABASE_URL, or as \
+    PG_SSLROOTCERT and PG_SSLMODE)";
 
 /// One entry of the host list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,9 +118,14 @@ impl ConnectOptions {
         *self.tls_for(endpoint) != self.tls.local
     }
 
-    /// The advice for a TLS failure, if a host is verified only by default.
-    pub fn tls_remedy(&self) -> Option<&'static str> {
-        self.endpoints.iter().any(|it| self.is_verified_by_default(it)).then_some(TLS_REMEDY)
+    /// The advice for a TLS failure, unless TLS is optional.
+    pub fn tls_remedy(&self) -> Option<String> {
+        let mode = self.tls.local.mode;
+        if self.endpoints.iter().any(|it| self.is_verified_by_default(it)) {
+            return Some(format!("a remote host needs verified TLS by default; {TLS_REMEDY}"));
+        }
+        (mode >= SslMode::Require)
+            .then(|| format!("the settings ask for sslmode={mode}; {TLS_REMEDY}"))
     }
 
     pub fn uses_system_roots(&self) -> bool {

@@ -12,7 +12,7 @@ use rustix::fs::OFlags;
 use super::account::Account;
 use super::deadline::wait_until;
 use super::error::EmbeddedError;
-use crate::DatabaseKind;
+use crate::database_kind::{DatabaseKind, KindRecord};
 
 const LOCK_NAME: &str = "broker.lock";
 pub(super) const CLUSTER_NAME: &str = "cluster";
@@ -44,7 +44,7 @@ pub fn lacks_cluster(data_dir: &Path) -> bool {
 /// Creates `data_dir` if needed, and records that it belongs to an external database.
 pub fn record_external_database(data_dir: &Path) -> Result<(), EmbeddedError> {
     let dir = create(data_dir)?;
-    let recorded = DatabaseKind::External.record_in(&dir);
+    let recorded = KindRecord::of_data_dir(&dir).write(DatabaseKind::External);
     recorded.map_err(|err| EmbeddedError::from_io("writing to", &dir, err))
 }
 
@@ -139,8 +139,9 @@ impl DataDir {
 
     /// Records that the directory belongs to its cluster, unless it has a record.
     pub(super) fn record_embedded_database(&self) {
-        if DatabaseKind::recorded_in(&self.path).is_none()
-            && let Err(err) = DatabaseKind::Embedded.record_in(&self.path)
+        let record = KindRecord::of_data_dir(&self.path);
+        if record.read().is_none()
+            && let Err(err) = record.write(DatabaseKind::Embedded)
         {
             tracing::warn!(dir = %self.path.display(), %err, "cannot record the kind of database");
         }

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::DatabaseKind;
+use crate::database_kind::{DatabaseKind, KindRecord};
 
 #[derive(Debug, thiserror::Error)]
 pub enum EmbeddedError {
@@ -67,13 +67,13 @@ pub enum EmbeddedError {
     #[error(
         "the data directory {} belongs to an external database; set DATABASE_URL or PG_HOST, which \
          sudo does not pass on. To use an embedded database instead, delete {}",
-        .dir.display(), DatabaseKind::External.record_path(.dir).display()
+        .dir.display(), KindRecord::of_data_dir(.dir).path(DatabaseKind::External).display()
     )]
     BelongsToExternal { dir: PathBuf },
     #[error(
         "the data directory {} belongs to an embedded database, but its `cluster` is missing; put \
          it back, or run `queen restore`. To start with an empty database, delete {}",
-        .dir.display(), DatabaseKind::Embedded.record_path(.dir).display()
+        .dir.display(), KindRecord::of_data_dir(.dir).path(DatabaseKind::Embedded).display()
     )]
     ClusterMissing { dir: PathBuf },
     #[error(

@@ -18,7 +18,7 @@ use super::{
     CLEANUP_TIMEOUT, DATABASE, EmbeddedError, Installation, PORT, Progress, Stopped, USER, Volume,
     VolumeSpace, create, restore, settings, socket_dir,
 };
-use crate::DatabaseKind;
+use crate::database_kind::{DatabaseKind, KindRecord};
 
 const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -100,7 +100,7 @@ impl EmbeddedPostgres {
     /// If `config.installations` is empty.
     pub fn open(config: EmbeddedConfig) -> Result<EmbeddedPostgres, EmbeddedError> {
         assert!(!config.installations.is_empty(), "no PostgreSQL installation");
-        if DatabaseKind::recorded_in(&config.data_dir) == Some(DatabaseKind::External) {
+        if KindRecord::of_data_dir(&config.data_dir).read() == Some(DatabaseKind::External) {
             return Err(EmbeddedError::BelongsToExternal { dir: config.data_dir });
         }
         if !config.is_for_restore {
@@ -109,6 +109,8 @@ impl EmbeddedPostgres {
         Volume::new(&config.data_dir).release_reserve_if_low();
         let dir = DataDir::open(&config.data_dir)?;
         if config.is_for_restore {
+            // If the restore fails, no broker may create an empty database in its place.
+            dir.record_embedded_database();
             discard_unfinished_restore(&dir)?;
         }
         let installation = choose_installation(dir.path(), &config.installations)?;
@@ -159,9 +161,7 @@ impl EmbeddedPostgres {
             create::create(&self.dir, &self.installation, self.is_for_restore, monitor)?;
             started = Started::Created;
         }
-        if !restore::is_unfinished(self.dir.path()) {
-            self.dir.record_embedded_database();
-        }
+        self.dir.record_embedded_database();
         let deadline = Instant::now() + CLEANUP_TIMEOUT;
         loop {
             if self.adopt(monitor)? {
@@ -255,7 +255,6 @@ impl EmbeddedPostgres {
         if restore::is_unfinished(self.dir.path()) {
             restore::finish(&self.dir)?;
         }
-        self.dir.record_embedded_database();
         Ok(())
     }
 
@@ -390,7 +389,7 @@ pub fn address_in(data_dir: &Path) -> Option<Address> {
 
 /// Rejects a directory in which a broker would find an empty database instead of its own.
 fn check_cluster(data_dir: &Path) -> Result<(), EmbeddedError> {
-    let is_embedded = DatabaseKind::recorded_in(data_dir) == Some(DatabaseKind::Embedded);
+    let is_embedded = KindRecord::of_data_dir(data_dir).read() == Some(DatabaseKind::Embedded);
     if is_embedded && lacks_cluster(data_dir) {
         return Err(EmbeddedError::ClusterMissing { dir: data_dir.to_owned() });
     }

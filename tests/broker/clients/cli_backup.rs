@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::cli::{Shell, on_database};
 use crate::catalog::fixtures::embedded_broker;
-use crate::postgres::directories::assert_refuses;
+use crate::postgres::directories::{assert_refuses, remove_all_records};
 use crate::startup::embedded::with_fsync_cluster;
 use crate::support::data_dir::{DataDir, is_root};
 use crate::support::{Database, eventually_within};
@@ -145,9 +145,17 @@ fn failed_restore_removes_what_it_created() {
     let failure = ("restore /dev/null", 1, "nothing was restored");
     shell_in(&data_dir).run(&[failure]);
     assert!(!data_dir.data().exists());
-
-    let data_dir = with_fsync_cluster(data_dir);
+    fs::create_dir(data_dir.data()).unwrap();
     shell_in(&data_dir).run(&[failure]);
+    fs::remove_dir(data_dir.data()).expect("the directory is still empty");
+}
+
+#[test]
+fn failed_restore_is_not_followed_by_an_empty_database() {
+    let data_dir = with_fsync_cluster(DataDir::in_memory("data"));
+    let failure = ("restore /dev/null", 1, "nothing was restored");
+    shell_in(&data_dir).run(&[failure]);
+    remove_all_records(&data_dir);
     fs::rename(data_dir.cluster(), data_dir.data().join("cluster.old")).unwrap();
     shell_in(&data_dir).run(&[failure]);
     assert!(!data_dir.cluster().exists() && data_dir.unfinished().is_empty());

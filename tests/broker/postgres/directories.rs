@@ -16,6 +16,7 @@ const EXIT_EMBEDDED: i32 = 73;
 const EXIT_CONFIGURATION: i32 = 78;
 const EMBEDDED_RECORD: &str = "uses-embedded-database";
 const EXTERNAL_RECORD: &str = "uses-external-database";
+const EMBEDDED_SPOOL_RECORD: &str = "spooled-for-embedded-database";
 
 fn data_dir() -> DataDir {
     with_fsync_cluster(DataDir::in_memory("data"))
@@ -58,6 +59,16 @@ fn assert_replays(builder: &BrokerBuilder) {
 
 fn remove_record(dir: &Path, name: &str) {
     fs::remove_file(dir.join(name)).expect("remove the record");
+}
+
+/// Makes the data directory and its spool look like those of a release that kept no records.
+pub(crate) fn remove_all_records(data_dir: &DataDir) {
+    let dirs = [data_dir.data().to_owned(), data_dir.data().join("spool")];
+    for entry in dirs.iter().flat_map(fs::read_dir).flatten().map(Result::unwrap) {
+        if entry.file_name().to_string_lossy().ends_with("-database") {
+            fs::remove_file(entry.path()).expect("remove the record");
+        }
+    }
 }
 
 #[test]
@@ -114,9 +125,28 @@ fn directories_without_records_keep_working() {
     let external = embedded.clone().on_database(&database);
     for (builder, record) in [(embedded, EMBEDDED_RECORD), (external, EXTERNAL_RECORD)] {
         leave_spool(&builder);
-        remove_record(data_dir.data(), record);
-        remove_record(&data_dir.data().join("spool"), record);
+        remove_all_records(&data_dir);
         assert_replays(&builder);
         assert!(data_dir.data().join(record).exists());
     }
+}
+
+#[test]
+fn spool_without_a_record_is_not_replayed_into_a_new_database() {
+    let (data_dir, database) = (DataDir::in_memory("data"), Database::create());
+    let embedded = embedded_broker(&data_dir);
+    let external = embedded.clone().on_database(&database);
+    leave_spool(&external);
+    remove_all_records(&data_dir);
+    assert_refuses(&embedded, EXIT_CONFIGURATION, &[DATABASE_URL, EMBEDDED_SPOOL_RECORD]);
+    assert!(!data_dir.cluster().exists());
+    assert_replays(&external);
+}
+
+#[test]
+fn spool_may_be_directly_in_a_new_data_directory() {
+    let data_dir = DataDir::in_memory("data");
+    let builder = embedded_broker(&data_dir).set("QUEEN_SPOOL_DIR", data_dir.data().display());
+    leave_spool(&builder);
+    assert_replays(&builder);
 }

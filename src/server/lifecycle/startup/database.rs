@@ -21,8 +21,9 @@ use queen_affinity::spawn_pinned;
 use queen_durable::storage::cipher::PayloadCipher;
 use queen_durable::types::StartPosition;
 use queen_postgres::{
-    ConnectOptions, ConnectSettings, DatabaseKind, EmbeddedConfig, ServerRules, default_data_dir,
-    find_installations, record_external_database,
+    ConnectOptions, ConnectSettings, DatabaseKind, EmbeddedConfig, ServerRules,
+    check_spool_for_new_cluster, default_data_dir, find_installations, lacks_cluster,
+    record_external_database,
 };
 use queen_types::ShutdownToken;
 use queen_types::limits;
@@ -92,9 +93,13 @@ pub(super) fn start(
 /// in the data directory. The embedded server does that itself, once it has a cluster.
 fn claim_directories(config: &Config, engines: &[EngineConfig]) -> Result<(), Fatal> {
     let kind = database_kind(config);
+    let needs_new_cluster = kind == DatabaseKind::Embedded && lacks_cluster(&data_dir(config));
+    let refuse = |error| Fatal::Configuration { errors: vec![error] };
     for engine in engines.iter().filter(|engine| engine.status.spooled().0 > 0) {
-        let checked = kind.check_spool(&engine.spool.dir);
-        checked.map_err(|error| Fatal::Configuration { errors: vec![error] })?;
+        kind.check_spool(&engine.spool.dir).map_err(refuse)?;
+        if needs_new_cluster {
+            check_spool_for_new_cluster(&engine.spool.dir).map_err(refuse)?;
+        }
     }
     // An external database needs no writable data directory.
     if kind == DatabaseKind::External

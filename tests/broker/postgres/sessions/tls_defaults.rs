@@ -34,7 +34,10 @@ fn tls_settings_apply_unless_the_url_says_otherwise() {
     let url = url(&database, "127.0.0.1");
     for (name, value) in [("PG_SSLMODE", "require"), ("PG_USE_SSL", "on"), ("PGSSLMODE", "require")]
     {
-        wait_for_degraded_reason(&broker(&url).set(name, value).start(), "does not support TLS");
+        let refused = broker(&url).set(name, value).start();
+        wait_for_degraded_reason(&refused, "does not support TLS");
+        wait_for_degraded_reason(&refused, "sslmode=disable");
+        drop(refused);
         wait_until_connected(&broker(&format!("{url} sslmode=disable")).set(name, value).start());
     }
 }
@@ -44,6 +47,8 @@ fn remote_server_without_tls_needs_a_setting() {
     let database = Server::dedicated().database();
     let builder = broker(&url(&database, REMOTE_HOST));
     assert_refuses(&builder, EXIT_INCOMPATIBLE_DATABASE, &REMEDIES);
+    // A variable that is meant for other programs does not conflict with the remedy.
+    let builder = builder.set("PGSSLROOTCERT", "system");
     wait_until_connected(&builder.set("PG_SSLMODE", "disable").start());
     // Each host of a list has its own default.
     wait_until_connected(&broker(&url(&database, &format!("{REMOTE_HOST},127.0.0.1"))).start());

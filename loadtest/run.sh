@@ -256,6 +256,8 @@ start_broker() {
   (
     # The kernel picks a free port, which is read from the log below.
     export PORT=0 QUEEN_BIND_ADDR=127.0.0.1 QUEEN_DURABLE=off QUEEN_LOG=info
+    # A JWT_SECRET that is meant for another program would turn authentication on.
+    export JWT_ENABLED=${JWT_ENABLED:-off}
     on_cpus "$broker_cpus" "$broker"
   ) </dev/null >"$log_dir/broker.log" 2>&1 &
   broker_pid=$!

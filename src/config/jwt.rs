@@ -38,7 +38,7 @@ impl JwtConfig {
 /// The settings that turn authentication on, unless `JWT_ENABLED` is set.
 const KEY_SETTINGS: [&str; 3] = ["JWT_JWKS_URL", "JWT_PUBLIC_KEY", "JWT_SECRET"];
 
-/// Follows a startup error about the keys if `JWT_ENABLED` is not set.
+/// For the startup log and for errors about the keys, if `JWT_ENABLED` is not set.
 pub const IMPLICIT_JWT_HINT: &str =
     "authentication is on because a key is set; to run without it, set JWT_ENABLED=off";
 

@@ -142,7 +142,9 @@ fn every_scenario() -> Vec<(&'static str, String)> {
 
 #[test]
 fn temporary_broker_runs_on_its_own_cpus() {
-    let (stdout, _) = run(&mut scenario("wrk", "pop", &["--tiny"]), 0);
+    let mut command = scenario("wrk", "pop", &["--tiny"]);
+    // An inherited key must not turn authentication on.
+    let (stdout, _) = run(command.env("JWT_SECRET", token::SECRET), 0);
     assert!(stdout.starts_with("broker: process "), "{stdout}");
     assert!(stdout.ends_with("\nok: wrk pop\n"), "{stdout}");
     let plan = timed_command(env!("CARGO_BIN_EXE_queen")).arg("cpus").output().expect("run queen");

@@ -30,6 +30,12 @@ fn key_turns_authentication_on_unless_it_is_explicitly_off() {
 }
 
 #[test]
+fn log_says_that_a_key_has_turned_authentication_on() {
+    let broker = BrokerBuilder::any().set("JWT_SECRET", SECRET).set("QUEEN_LOG", "info").start();
+    broker.wait_for_log("set JWT_ENABLED=off");
+}
+
+#[test]
 fn public_address_without_authentication_is_refused() {
     for builder in [public(), public().set("JWT_ENABLED", "").set("JWT_SECRET", "")] {
         let failure = builder.try_start().expect_err("the broker has started");

@@ -65,7 +65,9 @@ pub fn serve(config: &Config) -> Result<(), Fatal> {
     tracing::info!(default_shared_buffers_mb, "memory: {}", config.memory_summary());
     match &config.jwt {
         Some(jwt) => {
-            tracing::info!(algorithm = ?jwt.tokens.algorithm, "JWT authentication enabled")
+            let message =
+                config.jwt_switch.map_or(IMPLICIT_JWT_HINT, |_| "JWT authentication enabled");
+            tracing::info!(algorithm = ?jwt.tokens.algorithm, "{message}")
         }
         None => tracing::info!("authentication disabled; see docs/operations/security.md"),
     }

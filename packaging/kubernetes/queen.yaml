@@ -5,6 +5,9 @@
 #     --from-literal=JWT_SECRET="$(openssl rand -hex 32)"
 #   kubectl apply -f packaging/kubernetes/queen.yaml
 #
+# The server's certificate is verified against the system's roots. For a private CA, mount it and add
+# `?sslrootcert=PATH` to the URL (docs/operations/postgresql.md#tls).
+#
 # For one broker with embedded PostgreSQL, set `replicas: 1`, remove the variable DATABASE_URL, and
 # enlarge the volume, which then also holds the messages and about 4 GB of WAL.
 apiVersion: v1

@@ -83,7 +83,7 @@ impl BatchPolicy {
         batch
     }
 
-    /// Removes everything except the local pushes to a partition in the spool, and those that must
+    /// Removes everything except the pushes to a partition in the spool, and those that must
     /// follow them. These stay queued until they time out, because spooling them immediately could
     /// keep the replay from ever catching up.
     pub(crate) fn take_during_replay(

@@ -36,6 +36,10 @@ impl Engine {
         let role = self.config.leadership.role();
         if std::mem::replace(&mut self.role, role) != role {
             self.end_term(&DbError::Fenced);
+            if role == Role::Leader {
+                // The next pushes follow those in the previous leader's spool; see `replay_order`.
+                self.responder.spooler.end_series();
+            }
             if self.connects_only_to_lead() {
                 self.storage = None;
             }

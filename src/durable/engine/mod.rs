@@ -23,6 +23,7 @@ mod job_queue;
 mod leader;
 mod leadership;
 mod pacer;
+mod replay_order;
 mod request;
 mod request_queue;
 mod responder;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::scheduler::RequestOutcome;
 use super::{Engine, EngineRequest};
+use crate::status::Pauses;
 use crate::types::{Command, Reply, SpoolReplayResult};
 use queen_postgres::DbError;
 use queen_types::limits::SHUTDOWN_MS_MAX;
@@ -21,6 +22,7 @@ const SHUTDOWN_COMMIT_LIMIT: Duration = Duration::from_millis(SHUTDOWN_MS_MAX - 
 
 const PAUSED: &str = "durable pushes are paused by the operator; retry later";
 const BEHIND_SPOOL: &str = "earlier pushes to the partition are still spooled; retry shortly";
+const BEHIND_OTHER_SPOOL: &str = "another broker's spool is replayed first; retry shortly";
 
 impl Engine {
     /// Runs one batch, if this broker has a term.
@@ -75,8 +77,13 @@ impl Engine {
         let pauses_loaded = self.config.status.pauses_loaded();
         let pauses = self.config.status.pauses();
         let disk = &self.config.status.disk_reserve;
-        leader.scheduler.fires_timers =
-            pauses_loaded && !pauses.timer_firing && !pauses.pushes && !disk.is_full();
+        let now = Instant::now();
+        let awaits_peers = self.replay.order.update(pauses.pushes, now);
+        leader.scheduler.fires_timers = pauses_loaded
+            && !pauses.timer_firing
+            && !pauses.pushes
+            && !awaits_peers
+            && !disk.is_full();
         leader.scheduler.may_lack_key = self.responder.encrypted_queues.may_exist();
         let cache = &mut leader.scheduler.cache;
         if pauses_loaded {
@@ -88,37 +95,24 @@ impl Engine {
                 self.responder.send(request.request_id, Err(RequestError::PopsPaused));
             }
         }
-        let has_spool = self.responder.spooler.has_pending();
         // Tenants take turns only in the scheduler, so none may wait here behind another's backlog.
         // `InboxBudget` then provides the backpressure.
         let skips_queue = self.config.settings.has_tenancy && leader.scheduler.runnable() > 0;
         if pauses_loaded && (skips_queue || leader.scheduler.runnable() < RUNNABLE_MAX) {
-            let spooled = &self.config.status.spooled_partitions;
-            let is_replaying = has_spool
+            let series = self.responder.spooler.oldest_series();
+            let is_replaying = series.is_some_and(|it| !self.replay.order.has_older(it, now))
                 && !pauses.pushes
                 && self.replay.retry_at.is_none()
                 && disk.admits_replay();
             let requests = if is_replaying {
-                self.queue.take_during_replay(spooled)
+                self.queue.take_during_replay(&self.config.status.spooled_partitions)
             } else if skips_queue {
                 self.queue.take_all()
             } else {
                 self.queue.take_batch()
             };
             for request in requests {
-                if !disk.admit(request.command.stored_bytes()) {
-                    self.responder.reject_for_disk(request.request_id);
-                } else if pauses.pushes && request.command.pushes() {
-                    self.responder.hold_back(request, PAUSED);
-                } else if has_spool && spooled.contains_any(&request.pushed_partitions()) {
-                    self.responder.hold_back(request, BEHIND_SPOOL);
-                } else if pauses.pops && matches!(*request.command, Command::Pop(_)) {
-                    self.responder.send(request.request_id, Err(RequestError::PopsPaused));
-                } else if let Err(error) = leader.admit(&request, pauses) {
-                    self.responder.send(request.request_id, Err(error));
-                } else {
-                    leader.submit(request);
-                }
+                self.submit(request, pauses, awaits_peers);
             }
             if is_replaying {
                 // Only the requests that wait for the spool are left.
@@ -126,6 +120,33 @@ impl Engine {
                     self.responder.hold_back(request, BEHIND_SPOOL);
                 }
             }
+        }
+    }
+
+    fn submit(&mut self, request: EngineRequest, pauses: Pauses, awaits_peers: bool) {
+        if let Command::ReplaySpool(step) = &*request.command
+            && self.defers_step(step)
+        {
+            return self.responder.hold_back(request, BEHIND_OTHER_SPOOL);
+        }
+        let leader = self.leader.as_mut().expect("checked by the caller");
+        let status = &self.config.status;
+        if !status.disk_reserve.admit(request.command.stored_bytes()) {
+            self.responder.reject_for_disk(request.request_id);
+        } else if pauses.pushes && request.command.pushes() {
+            self.responder.hold_back(request, PAUSED);
+        } else if awaits_peers && request.command.pushes() {
+            self.responder.hold_back(request, BEHIND_OTHER_SPOOL);
+        } else if self.responder.spooler.has_pending()
+            && status.spooled_partitions.contains_any(&request.pushed_partitions())
+        {
+            self.responder.hold_back(request, BEHIND_SPOOL);
+        } else if pauses.pops && matches!(*request.command, Command::Pop(_)) {
+            self.responder.send(request.request_id, Err(RequestError::PopsPaused));
+        } else if let Err(error) = leader.admit(&request, pauses) {
+            self.responder.send(request.request_id, Err(error));
+        } else {
+            leader.submit(request);
         }
     }
 
@@ -198,6 +219,13 @@ impl Engine {
         }
         let is_replay = matches!(*request.command, Command::ReplaySpool(_));
         let is_own_replay = is_replay && request.request_id == RequestId::NONE;
+        if let Command::ReplaySpool(step) = &*request.command
+            && let RequestOutcome::Done(Some(Ok(Reply::SpoolReplayed(result)))) = &outcome
+            && matches!(result, SpoolReplayResult::Position(_))
+            && step.from != step.to
+        {
+            self.replay.order.extend(step.spool_id, Instant::now());
+        }
         let result = match outcome {
             RequestOutcome::Done(None) => return,
             RequestOutcome::Done(Some(result)) => result,

@@ -11,8 +11,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
+use uuid::Uuid;
 
 use super::Engine;
+use super::replay_order::ReplayOrder;
 use super::step_size::StepSize;
 use crate::spool::SpoolError;
 use crate::spool::api::{decode_result, encode_replay};
@@ -46,6 +48,9 @@ pub(super) struct ReplayProgress {
     consecutive_rejections: u32,
     /// No entry can be stored, which degrades health until the operator intervenes.
     pub(super) is_stuck: bool,
+    pub(super) order: ReplayOrder,
+    /// The step in flight only tells the leader of the spool, and its result is ignored.
+    is_announcing: bool,
     /// Responses from a remote leader.
     pub(super) responses: (Sender<Response>, Receiver<Response>),
 }
@@ -60,6 +65,8 @@ impl Default for ReplayProgress {
             rejection: None,
             is_stuck: false,
             consecutive_rejections: 0,
+            order: ReplayOrder::default(),
+            is_announcing: false,
             responses: bounded(1),
         }
     }
@@ -71,16 +78,46 @@ impl Engine {
         if let Ok(response) = self.replay.responses.1.try_recv() {
             self.finish_replay_step(response.and_then(|body| decode_result(&body)));
         }
-        let is_due = self.responder.spooler.has_pending()
+        let Some(series) = self.responder.spooler.oldest_series() else {
+            return;
+        };
+        let now = Instant::now();
+        let status = &self.config.status;
+        let is_paused = status.pauses().pushes;
+        let has_turn = match self.leader {
+            Some(_) => !is_paused && !self.replay.order.has_older(series, now),
+            None => self.config.leadership.role() == Role::Follower,
+        };
+        let is_due = has_turn
             && self.replay.in_flight.is_none()
-            && self.replay.retry_at.is_none_or(|at| at <= Instant::now())
-            && (self.leader.is_some() || self.config.leadership.role() == Role::Follower)
-            && self.config.status.pauses_loaded()
-            && !self.config.status.pauses().pushes
-            && self.config.status.disk_reserve.admits_replay();
-        if is_due && let Err(error) = self.start_replay_step() {
+            && self.replay.retry_at.is_none_or(|at| at <= now)
+            && status.pauses_loaded()
+            && status.disk_reserve.admits_replay();
+        if !is_due {
+            return;
+        }
+        let started = if is_paused { self.announce(series) } else { self.start_replay_step() };
+        if let Err(error) = started {
             self.finish_replay_step(Err(error.to_string()));
         }
+    }
+
+    /// Whether a follower's step must wait for an older spool; see [`ReplayOrder`].
+    pub(super) fn defers_step(&mut self, step: &SpoolReplay) -> bool {
+        let now = Instant::now();
+        let spooler = &mut self.responder.spooler;
+        if self.replay.order.observe(step.spool_id, self.config.status.pauses().pushes, now) {
+            tracing::warn!("another broker has a spool; pushes resume once it has been replayed");
+            // Otherwise the pushes that wait for that series could be replayed before it.
+            spooler.end_series();
+        }
+        let own = spooler.oldest_series().filter(|_| self.replay.retry_at.is_none());
+        step.from != step.to && self.replay.order.defers(step.spool_id, own, now)
+    }
+
+    fn announce(&mut self, series: Uuid) -> Result<(), SpoolError> {
+        self.replay.is_announcing = true;
+        self.send_step(SpoolReplay::empty(series))
     }
 
     fn start_replay_step(&mut self) -> Result<(), SpoolError> {
@@ -88,6 +125,10 @@ impl Engine {
         let step = spooler.next_step(self.replay.step_entries, self.replay.step_size.0);
         spooler.record_fault(&step);
         let step = SpoolReplay { rejection: self.replay.rejection.clone(), ..step? };
+        self.send_step(step)
+    }
+
+    fn send_step(&mut self, step: SpoolReplay) -> Result<(), SpoolError> {
         self.replay.in_flight = Some(StepInFlight {
             entries: step.entries.len(),
             bytes: step.entries.iter().map(|entry| entry.record.packed_bytes()).sum(),
@@ -109,6 +150,10 @@ impl Engine {
         let replay = &mut self.replay;
         let spooler = &mut self.responder.spooler;
         let step = replay.in_flight.take();
+        if std::mem::take(&mut replay.is_announcing) {
+            replay.retry_at = Some(Instant::now() + RETRY_INTERVAL);
+            return;
+        }
         let entries = step.as_ref().map_or(0, |step| step.entries);
         let rejection = replay.rejection.take();
         let handled = result.and_then(|result| match result {

@@ -289,13 +289,19 @@ impl Spool {
         Ok(ordinal)
     }
 
+    /// Makes the next append start a series.
+    pub(crate) fn end_series(&mut self) {
+        self.writer = None;
+    }
+
     /// The name of a file that would start with the next entry.
     fn next_name(&self) -> FileName {
         match self.files.back() {
             Some(last) if self.writer.is_some() => FileName { first: last.end, ..last.name },
             last => FileName {
                 series: last.map_or(1, |last| last.name.series.saturating_add(1)),
-                // Ordered by time, because the database keeps the positions of the greatest.
+                // Ordered by time, because the database keeps the positions of the greatest, and
+                // the leader replays the oldest first after a pause.
                 identity: Uuid::now_v7(),
                 first: 0,
             },

@@ -191,6 +191,18 @@ impl Spooler {
         self.spool.as_ref().is_some_and(|spool| !spool.is_empty())
     }
 
+    /// The identity of the series that is replayed next.
+    pub(crate) fn oldest_series(&self) -> Option<Uuid> {
+        self.spool.as_ref().filter(|spool| !spool.is_empty()).map(Spool::identity)
+    }
+
+    /// Makes the next push start a series.
+    pub(crate) fn end_series(&mut self) {
+        if let Some(spool) = &mut self.spool {
+            spool.end_series();
+        }
+    }
+
     /// Returns the number of pending messages and the size of the files in bytes. The number may
     /// include damaged entries, and replayed ones until their position has been read.
     pub(crate) fn size(&self) -> (u64, u64) {
@@ -301,14 +313,7 @@ impl Spooler {
         bytes: usize,
     ) -> Result<SpoolReplay, SpoolError> {
         let spool = self.spool.as_mut().expect("a spool with pending entries is open");
-        let empty = SpoolReplay {
-            spool_id: spool.identity(),
-            from: 0,
-            to: 0,
-            entries: Vec::new(),
-            needs_key: false,
-            rejection: None,
-        };
+        let empty = SpoolReplay::empty(spool.identity());
         let Some(position) = spool.position() else {
             return Ok(empty);
         };

@@ -31,6 +31,20 @@ pub struct SpoolReplay {
     pub rejection: Option<String>,
 }
 
+impl SpoolReplay {
+    /// A step that only reads the position.
+    pub(crate) fn empty(spool_id: Uuid) -> SpoolReplay {
+        SpoolReplay {
+            spool_id,
+            from: 0,
+            to: 0,
+            entries: Vec::new(),
+            needs_key: false,
+            rejection: None,
+        }
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub enum SpoolReplayResult {
     /// The number of the first entry that is not stored.

@@ -197,7 +197,7 @@ fn spool_is_replayed_through_a_leader_on_a_wildcard_address() {
     let pair = pair.swap_roles();
     pair.pause_pushes(false);
     push(&pair.follower, 2);
-    wait_until_drained(&pair.follower);
+    [&pair.follower, &pair.leader].into_iter().for_each(wait_until_drained);
     assert_eq!(consume(&pair.leader), [1, 2]);
 }
 
@@ -228,10 +228,16 @@ fn spool_delays_only_pushes_to_its_partitions() {
     for broker in brokers {
         assert_eq!(push(broker, 1), "buffered");
     }
+    pair.leader.wait_for_log("another broker has a spool");
     // No replay can read its position.
     let mut lock = pair.database.client();
     lock.batch_execute("BEGIN; LOCK queen.durable_spool").unwrap();
     pair.pause_pushes(false);
+    let items = json!([{"queue": "other", "payload": 1}]);
+    let transaction = json!({"operations": [{"type": "push", "items": items}]});
+    eventually_within(WAIT_TIMEOUT, "the leader stops waiting for the follower's spool", || {
+        pair.leader.plain_client().post("/api/v1/transaction", &transaction).status == 200
+    });
     for broker in brokers {
         fill_partitions(&mut broker.plain_client(), 0..1);
         assert_eq!(push(broker, 2), "buffered");

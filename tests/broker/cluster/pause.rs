@@ -6,6 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use super::*;
 use crate::support::link::Link;
 
+/// The leader logs this once it knows of a follower's spool.
+const ANNOUNCED: &str = "another broker has a spool";
+
 /// Pushes the numbers to the brokers in turn, and asserts that they are spooled.
 #[track_caller]
 fn spool_in_turn(pair: &Pair, numbers: Range<u64>) {
@@ -150,4 +153,58 @@ fn retry_after_a_lost_response_is_stored_once() {
     client.post(PUSH, &body).expect(201);
     spool_in_turn(&pair, 2..4);
     resume_and_expect(&pair, 0..4);
+}
+
+/// Spools 0 to 2 at a leader, which then returns as a follower.
+fn pair_with_former_leader() -> Pair {
+    let pair = Pair::start();
+    pair.pause_pushes(true);
+    for number in 0..3 {
+        assert_eq!(push(&pair.follower, number), "buffered");
+    }
+    pair.swap_roles()
+}
+
+#[test]
+fn new_leader_replays_after_its_predecessor() {
+    let pair = pair_with_former_leader();
+    assert_eq!(push(&pair.leader, 3), "buffered");
+    pair.leader.wait_for_log(ANNOUNCED);
+    resume_and_expect(&pair, 0..4);
+}
+
+#[test]
+fn push_after_the_resume_follows_the_spool_of_a_former_leader() {
+    let pair = pair_with_former_leader();
+    pair.leader.wait_for_log(ANNOUNCED);
+    let resume = json!({"enabled": false});
+    pair.leader.plain_client().post("/api/v1/system/maintenance", &resume).expect(200);
+    push(&pair.leader, 3);
+    resume_and_expect(&pair, 0..4);
+}
+
+#[test]
+fn spools_take_turns_if_a_broker_leads_twice() {
+    let pair = Pair::start();
+    pair.pause_pushes(true);
+    assert_eq!(push(&pair.leader, 0), "buffered");
+    for (number, old, new) in [(1, &pair.leader, &pair.follower), (2, &pair.follower, &pair.leader)]
+    {
+        old.while_stopped(|| wait_for_health(new, "role", "leader"));
+        new.wait_for_log(ANNOUNCED);
+        assert_eq!(push(new, number), "buffered");
+    }
+    resume_and_expect(&pair, 0..3);
+}
+
+#[test]
+fn lost_spool_does_not_stall_the_leader() {
+    let pair = pair_with_former_leader();
+    assert_eq!(push(&pair.leader, 3), "buffered");
+    pair.leader.wait_for_log(ANNOUNCED);
+    pair.follower.kill();
+    let resume = json!({"enabled": false});
+    pair.leader.plain_client().post("/api/v1/system/maintenance", &resume).expect(200);
+    wait_until_drained(&pair.leader);
+    assert_eq!(consume(&pair.leader), [3]);
 }

@@ -179,8 +179,12 @@ impl Engine {
             }
             SpoolReplayResult::NoKey => {
                 replay.is_stuck = true;
-                self.config.status.connection.write_failed(NO_KEY);
-                Err(NO_KEY.to_owned())
+                // `/health` shows only this reason, so it must name the queue if that is known.
+                let reason = self.config.status.missing_key().map_or(NO_KEY.to_owned(), |cause| {
+                    format!("the replay of the spool is blocked: {cause}")
+                });
+                self.config.status.connection.write_failed(&reason);
+                Err(reason)
             }
             // Many rejections in a row point to the database, and are left to the operator.
             SpoolReplayResult::Rejected(reason)

@@ -111,6 +111,10 @@ fn plain_spool_waits_for_the_key() {
     env.database.server().restart();
     wait_for_missing_key(&env.broker);
     assert_eq!(env.take("plain"), [1]);
+    eventually_within(WAIT_TIMEOUT, "/health names the spool and the queue", || {
+        let reason = env.broker.plain_client().get("/health").json()["reason"].to_string();
+        reason.contains("spool") && reason.contains(&env.queue)
+    });
     assert_eq!(env.count("dead_letter"), 0);
     assert!(!env.database_has_plaintext());
 

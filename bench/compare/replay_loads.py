@@ -67,6 +67,8 @@ class Pushes:
     headers: str = "minimal"
     payload: Payload = small_records
     queues: int = 1
+    # Each push of a pipeline draws its own queue.
+    is_scattered: bool = False
 
     def __call__(self, run: Round) -> Result:
         system = run.system
@@ -88,7 +90,9 @@ class Pushes:
     def _steps(self, encoder: Http | Lists, queues: list[str]) -> list[Step]:
         random = Random(2)
         messages = payloads(self.payload, PUSHES_PER_TRIM if self.payload is small_records else MESSAGES)
-        pushes = [encoder.push(random.choice(queues), [payload]).request for payload in messages]
+        repeats = 1 if self.is_scattered else self.pipeline
+        names = (name for name in random.choices(queues, k=len(messages)) for _ in range(repeats))
+        pushes = [encoder.push(name, [payload]).request for name, payload in zip(names, messages)]
         writes = (b"".join(pushes[start : start + self.pipeline]) for start in range(0, len(pushes), self.pipeline))
         return [Step(write, responses=self.pipeline, operations=self.pipeline) for write in writes]
 

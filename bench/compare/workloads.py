@@ -429,6 +429,9 @@ def replayed_clients():
             workloads.append(replayed(f"{client}: {name}", Pushes(pipeline, client), LIST_AND_LIMIT))
         load = Pushes(pipeline, "fetch", random_json, queues=64)
         workloads.append(replayed(f"fetch: {name}, random JSON, 64 queues", load, lists))
+        if pipeline > 1:
+            scattered = replace(load, is_scattered=True)
+            workloads.append(replayed(f"fetch: {name}, random JSON, scattered over 64 queues", scattered, lists))
     batches = Cycles(8, 100, random_json, "fetch", queues=32)
     acked = Cycles(64, 1, random_json, "fetch", queues=64, has_acks=True)
     return [

@@ -24,6 +24,8 @@ pub(super) struct ReplayOrder {
     /// Overdue series stay until all are overdue. Otherwise two blocked ones would take turns at
     /// being new.
     deadlines: BTreeMap<Uuid, Instant>,
+    /// The leader's spool has not been empty since a pause.
+    is_spool_shared: bool,
 }
 
 impl ReplayOrder {
@@ -36,6 +38,13 @@ impl ReplayOrder {
             self.deadlines.values_mut().for_each(|deadline| *deadline = now + PROGRESS_TIMEOUT);
         }
         !self.deadlines.is_empty()
+    }
+
+    /// Returns whether forwarded pushes must follow the leader's spool. The spool of an outage takes
+    /// none, because the outage may resume and return their successors to the sender's spool.
+    pub(super) fn shares_spool(&mut self, is_holding_pushes: bool, has_spool: bool) -> bool {
+        self.is_spool_shared = is_holding_pushes || (self.is_spool_shared && has_spool);
+        self.is_spool_shared
     }
 
     /// Whether a follower's series must be replayed before `series`.
@@ -84,6 +93,14 @@ mod tests {
         assert!(!order.observe(SERIES[1], false, now));
         assert!(!order.defers(SERIES[1], Some(SERIES[0]), now));
         assert!(!order.update(false, now));
+    }
+
+    #[test]
+    fn only_the_spool_of_a_pause_takes_forwarded_pushes() {
+        let mut order = ReplayOrder::default();
+        let states = [(false, true), (true, true), (false, true), (false, false), (false, true)];
+        let shares = states.map(|(is_paused, has_spool)| order.shares_spool(is_paused, has_spool));
+        assert_eq!(shares, [false, true, true, false, false]);
     }
 
     #[test]

@@ -100,6 +100,9 @@ impl Engine {
         let skips_queue = self.config.settings.has_tenancy && leader.scheduler.runnable() > 0;
         if pauses_loaded && (skips_queue || leader.scheduler.runnable() < RUNNABLE_MAX) {
             let series = self.responder.spooler.oldest_series();
+            if self.replay.order.shares_spool(pauses.pushes || awaits_peers, series.is_some()) {
+                self.queue.follow_spool();
+            }
             let is_replaying = series.is_some_and(|it| !self.replay.order.has_older(it, now))
                 && !pauses.pushes
                 && self.replay.retry_at.is_none()

@@ -399,7 +399,10 @@ fn requests_for_a_stalled_shard_are_rejected() {
         let ids = lease_on(&queue, &[HELD, FREE]);
         let mut fillers = [(); FILLERS].map(|()| rig.client());
         let mut client = rig.client();
-        let (hold, push) = rig.hold();
+        // Pushes with a TTL are not joined, so each takes a slot.
+        let push = json!({"queue": queue.name, "ttlMs": 600_000, "messages": [{"payload": 1}]});
+        let push = rig.post(PUSH, push);
+        let hold = rig.broker.hold_shard(HELD);
         for filler in &mut fillers {
             // The stall is noticed only if the requests that arrive during a wait fill the channel.
             rig.send_across(filler, std::slice::from_ref(&push));

@@ -25,7 +25,7 @@ pub struct EngineRequest {
     /// The memory of a large request's items.
     pub memory: Option<Box<InboxCharge>>,
     /// Whether its pushes are ordered with this broker's spool. Those of a forwarded request are
-    /// ordered with its sender's, except [around a pause](super::replay_order).
+    /// ordered with its sender's, except around a pause; see `replay_order`.
     pub follows_spool: bool,
 }
 

@@ -442,17 +442,18 @@ fn full_spool_rejects_new_pushes() {
 #[test]
 #[ignore = "slow"]
 fn message_over_the_default_body_limit_is_replayed() {
-    let env = Deployment::start_on(Database::create());
+    let env = Deployment::start_on(Server::start().database());
     let data_dir = DataDir::empty();
     let follower = builder(&env.database, &data_dir).set("QUEEN_MAX_BODY_BYTES", 128 << 20).start();
     wait_until_formed(&[&env.broker, &follower]);
     wait_until_drained(&follower);
-    set_maintenance(&follower, PUSH_MAINTENANCE, true);
+    env.database.server().stop_immediately();
+    [&env.broker, &follower].into_iter().for_each(wait_until_disconnected);
     let payload = "x".repeat(81 << 20);
     let body = format!(r#"{{"items":[{{"queue":"large","payload":"{payload}"}}]}}"#);
     let pushed = follower.plain_client().post_raw("/api/v1/push", body.as_bytes()).expect(201);
     assert_eq!(pushed[0]["status"], "buffered");
-    set_maintenance(&follower, PUSH_MAINTENANCE, false);
+    env.database.server().restart();
     wait_until_drained(&follower);
     let sql = "SELECT count(*) FROM queen.durable_segment WHERE length(payload) > 81 << 20";
     assert_eq!(env.database.client().query_one(sql, &[]).unwrap().get::<_, i64>(0), 1);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -456,11 +456,17 @@ impl Broker {
         assert_eq!(status.code(), Some(0), "{}", self.output());
     }
 
-    /// Sends SIGKILL and waits for the exit.
+    /// Sends SIGKILL, and waits until the process has exited and its port is closed. The kernel frees an
+    /// io_uring after the exit, and the listening socket accepts connections until then.
     pub fn kill(&self) {
         let mut child = self.child.lock().unwrap();
-        child.kill().expect("kill broker");
-        child.wait().expect("wait for broker");
+        // After an earlier exit, a restarted broker may have the port.
+        if child.try_wait().expect("wait for broker").is_none() {
+            child.kill().expect("kill broker");
+            child.wait().expect("wait for broker");
+            let connect = || TcpStream::connect_timeout(&self.address, Duration::from_secs(1));
+            eventually("the port closes", || connect().is_err());
+        }
     }
 
     /// Starts a new process with the same settings, data directory and port. This one must have

@@ -33,7 +33,7 @@ pub use queen_types::IoChoice;
 pub use stream::{PeerState, Stream};
 pub use timer::{sleep, sleep_until};
 pub use tls::{AcceptError, BlockingStream, ChannelBinding, TlsStream};
-pub use turn_length::measure_turns;
+pub use turn_length::{measure_turns, turn_start};
 pub use turns::TurnQueue;
 pub use wake::{Notifier, WakeReader, WakeReceiver};
 pub use yield_now::yield_now;

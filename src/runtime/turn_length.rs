@@ -33,12 +33,21 @@ impl<F: Future> Future for Measured<F> {
 
     #[inline]
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        if STARTED_AT.get().is_none() {
+        if STARTED_AT.get().is_none()
+            && let Some(observer) = OBSERVER.take()
+        {
             STARTED_AT.set(Some(now()));
-            OBSERVER.take().into_iter().for_each(Waker::wake);
+            observer.wake();
         }
         self.project().task.poll(context)
     }
+}
+
+/// Returns when this turn began, or the current time if turns are not measured. It saves reading the
+/// clock for a timeout that is much longer than a turn.
+#[inline]
+pub fn turn_start() -> MonoTime {
+    STARTED_AT.get().unwrap_or_else(now)
 }
 
 /// Runs `task` to its end, and meanwhile passes the length of each turn in microseconds to `record`.
@@ -50,7 +59,6 @@ pub async fn measure_turns(task: impl Future + 'static, record: impl Fn(u64)) {
         task.await;
         flag.set(true);
     });
-    STARTED_AT.take();
     poll_fn(|context| {
         if let Some(start) = STARTED_AT.take() {
             record(now().as_us() - start.as_us());
@@ -86,5 +94,21 @@ mod tests {
         run(IoChoice::Auto, |_| main).unwrap();
         let lengths_us = lengths_us.into_inner();
         assert!(lengths_us.len() > 1 && lengths_us[0] >= 30_000, "{lengths_us:?}");
+    }
+
+    #[test]
+    fn turn_start_follows_the_clock_between_turns() {
+        let check = || async {
+            for _ in 0..3 {
+                let end = now().after_ms(2);
+                crate::sleep_until(end).await;
+                assert!(end <= turn_start() && turn_start() <= now());
+            }
+        };
+        let main = async {
+            measure_turns(check(), drop).await;
+            check().await;
+        };
+        run(IoChoice::Auto, |_| main).unwrap();
     }
 }

@@ -445,7 +445,7 @@ impl<S: HttpService> ConnectionTask<S> {
     async fn write(&mut self, mut bytes: bytes::BytesMut) -> Result<(), Disconnected> {
         let mut sent = 0;
         self.handle.waiting.set(WaitReason::Writing);
-        let mut now = runtime::now();
+        let mut now = runtime::turn_start();
         let mut pace =
             Pace::start(now, limits::WRITE_STALL_MS, self.core.settings.min_transfer_bytes_per_s);
         loop {
@@ -537,8 +537,8 @@ impl<S: HttpService> ConnectionTask<S> {
     /// Returns the timeout that applies to the next read.
     fn read_deadline(&mut self) -> (TimeoutKind, MonoTime) {
         let settings = &self.core.settings;
-        let now = runtime::now();
         let (kind, at) = if self.in_body() {
+            let now = runtime::now();
             let received =
                 self.body.as_ref().map_or(self.input.unread(), |body| body.bytes()).len();
             let start =
@@ -548,10 +548,10 @@ impl<S: HttpService> ConnectionTask<S> {
             self.body_pace = Some((pace, received));
             (TimeoutKind::Request, pace.deadline)
         } else if self.handle.partial.get() {
-            let since = self.head_started_at.unwrap_or(now);
+            let since = self.head_started_at.unwrap_or_else(runtime::now);
             (TimeoutKind::Request, since.after_ms(settings.head_timeout_ms))
         } else {
-            (TimeoutKind::Idle, now.after_ms(settings.idle_timeout_ms))
+            (TimeoutKind::Idle, runtime::turn_start().after_ms(settings.idle_timeout_ms))
         };
         let drain_deadline = self.core.drain_deadline(&self.handle);
         if drain_deadline < at { (TimeoutKind::Drain, drain_deadline) } else { (kind, at) }

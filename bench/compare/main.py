@@ -18,6 +18,7 @@ from statistics import median
 from subprocess import check_output, run
 
 import report
+from replay import take_turns
 from report import PARTS, ROOT, UNRELEASED, build_label, describe_ratio, number
 from systems import (
     BULLMQ,
@@ -45,14 +46,23 @@ from workloads import WORKLOADS, Round
 BASELINE = "baseline"
 
 
+def measure_round(options, workload, systems):
+    """Returns a value for each metric, for each system."""
+    duration_s = options.duration_s * workload.duration_factor
+    if workload.language == "generator":
+        results = take_turns(list(map(workload.measure, systems)), duration_s)
+        return [dict(zip(workload.metrics, result)) for result in results]
+    return [workload.measure(Round(system, workload, duration_s, options.tiny)) for system in systems]
+
+
 def compare(options, workload, systems):
     """Measures the systems, by label, in turn. Prints and yields a row per metric and peer."""
     samples = {label: [] for label in systems}
     for round_number in range(options.rounds if workload.is_timed else 1):
         # Alternating the order cancels drift.
-        for label in list(systems)[:: -1 if round_number % 2 else 1]:
-            measured = Round(systems[label], workload, options.duration_s * workload.duration_factor, options.tiny)
-            samples[label].append(workload.measure(measured))
+        labels = list(systems)[:: -1 if round_number % 2 else 1]
+        for label, sample in zip(labels, measure_round(options, workload, [systems[label] for label in labels])):
+            samples[label].append(sample)
     for metric in workload.metrics:
         values = {label: [sample[metric] for sample in samples[label]] for label in systems}
         ours = values.pop("queen")

@@ -1,19 +1,24 @@
 """Runs the generator of the part `replay`, which sends prebuilt bytes on sockets that are connected here."""
 
+import math
+import os
 import socket
 import struct
 import time
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from enum import IntEnum
 from statistics import mean
 from subprocess import PIPE, Popen
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from systems import CPUS, HOST, RunError, Server
 
 WARMUP_S = 0.15
+TURN_S = 0.04
+# Refills the processor's caches after the turns of the other servers.
+TURN_WARMUP_S = 0.01
 
 
 class Protocol(IntEnum):
@@ -79,29 +84,55 @@ def connect(server: Server) -> socket.socket:
     return connection
 
 
-def replay(generator: Sequence[object], server: Server, plans: Sequence[Plan], duration_s: float) -> Result:
-    """Runs a generator for each plan, and closes the sockets. A generator fails after a minute without responses."""
-    encoded = [plan.encode() for plan in plans]
+@dataclass
+class Replay:
+    """A server and its generators, which send requests only during a turn."""
+
+    server: Server
+    # The standard input and output of each generator.
+    pipes: list[tuple[IO[bytes], IO[bytes]]]
+
+    def turn(self, warmup_s: float, duration_s: float) -> Result:
+        """A generator fails after a minute without responses."""
+        with suppress(BrokenPipeError):
+            for stdin, _ in self.pipes:
+                os.write(stdin.fileno(), f"{warmup_s} {duration_s}\n".encode())
+        for _, stdout in self.pipes:
+            stdout.readline()
+        cpu_before_ns, started_ns = self.server.cpu_ns(), time.monotonic_ns()
+        totals = [list(map(float, stdout.readline().split())) for _, stdout in self.pipes]
+        server_busy = (self.server.cpu_ns() - cpu_before_ns) / (time.monotonic_ns() - started_ns) / len(self.pipes)
+        if not all(totals):
+            raise RunError("the generator failed")
+        rates, generator_busy = zip(*totals)
+        return Result(sum(rates), 100 * server_busy, 100 * mean(generator_busy))
+
+
+@contextmanager
+def start_generators(generator: Sequence[object], server: Server, plans: Sequence[Plan]) -> Iterator[Replay]:
+    """Starts a generator for each plan, and closes the sockets at the end."""
     with ExitStack() as stack:
         pipes = []
         for plan in plans:
-            command = ["taskset", "-c", plan.cpu, *generator, "replay", WARMUP_S, duration_s]
+            command = ["taskset", "-c", plan.cpu, *generator, "replay"]
             descriptors = [stack.enter_context(each).fileno() for each, _ in plan.sockets]
             child = stack.enter_context(Popen(list(map(str, command)), stdin=PIPE, stdout=PIPE, pass_fds=descriptors))
             stack.callback(child.kill)
             assert child.stdin and child.stdout
+            child.stdin.write(plan.encode())
+            child.stdin.flush()
             pipes.append((child.stdin, child.stdout))
-        # The last bytes start a generator, so all get them at the same time.
-        for part in (slice(-1), slice(-1, None)):
-            for (stdin, _), data in zip(pipes, encoded):
-                stdin.write(data[part])
-                stdin.flush()
-        for _, stdout in pipes:
-            stdout.readline()
-        cpu_before_ns, started_ns = server.cpu_ns(), time.monotonic_ns()
-        totals = [list(map(float, stdout.readline().split())) for _, stdout in pipes]
-        server_busy = (server.cpu_ns() - cpu_before_ns) / (time.monotonic_ns() - started_ns) / len(plans)
-    if not all(totals):
-        raise RunError("the generator failed")
-    rates, generator_busy = zip(*totals)
-    return Result(sum(rates), 100 * server_busy, 100 * mean(generator_busy))
+        yield Replay(server, pipes)
+
+
+def take_turns(loads: Sequence[AbstractContextManager[Replay]], duration_s: float) -> list[Result]:
+    """Measures each load for `duration_s`, in turns that are so short that all see the host at the same speed."""
+    with ExitStack() as stack:
+        replays = [stack.enter_context(load) for load in loads]
+        for replay in replays:
+            replay.turn(WARMUP_S, 0)
+        turns: list[tuple[Replay, list[Result]]] = [(replay, []) for replay in replays]
+        for number in range(math.ceil(duration_s / TURN_S)):
+            for replay, results in turns[:: -1 if number % 2 else 1]:
+                results.append(replay.turn(TURN_WARMUP_S, TURN_S))
+    return [Result(*map(mean, zip(*results))) for _, results in turns]

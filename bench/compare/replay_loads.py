@@ -1,18 +1,19 @@
-"""The loads of the part `replay`. Each measures one round of one system."""
+"""The loads of the part `replay`. Each starts one system and its generators, for `replay.take_turns`."""
 
 import json
 import re
 import socket
 import struct
 import time
-import typing
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from http.client import HTTPConnection
 from itertools import count, cycle, islice
 from random import Random
+from typing import Any
 
-from replay import Plan, Protocol, Result, Step, connect, replay
+from replay import Plan, Protocol, Replay, Step, connect, start_generators
 from replay_requests import API, GROUP, Http, Lists, Payload, Streams, command, payloads, records
 from scaling import owner
 from systems import CPUS, HOST, FixedResponse, RunError, Server
@@ -21,13 +22,6 @@ from systems import CPUS, HOST, FixedResponse, RunError, Server
 MESSAGES = 4096
 PUSHES_PER_TRIM = 256
 TIMEOUT_S = 60
-
-
-class Round(typing.Protocol):
-    """The fields of `workloads.Round` that are used here."""
-
-    system: typing.Any
-    duration_s: float
 
 
 def small_records(_random: Random) -> bytes:
@@ -40,10 +34,6 @@ def large_records(_random: Random) -> bytes:
 
 def queue_names(queues: int) -> list[str]:
     return ["jobs"] if queues == 1 else [f"jobs-{number}" for number in range(queues)]
-
-
-def run_plans(run: Round, server: Server, *plans: Plan) -> Result:
-    return replay(run.system.clients["generator"], server, plans, run.duration_s)
 
 
 def send_until(connection: socket.socket, request: bytes, expected: bytes) -> None:
@@ -70,8 +60,8 @@ class Pushes:
     # Each push of a pipeline draws its own queue.
     is_scattered: bool = False
 
-    def __call__(self, run: Round) -> Result:
-        system = run.system
+    @contextmanager
+    def __call__(self, system: Any) -> Iterator[Replay]:
         http, queues = Http(self.headers), queue_names(self.queues)
         length = 1000 if self.queues == 1 else 100
         is_fixed = isinstance(system, FixedResponse)
@@ -85,7 +75,8 @@ class Pushes:
                 for queue in queues:
                     server.declare_drop_oldest(queue, length)
             plan.add([[step] for step in steps], [connect(server) for _ in range(64)])
-            return run_plans(run, server, plan)
+            with start_generators(system.clients["generator"], server, [plan]) as replay:
+                yield replay
 
     def _steps(self, encoder: Http | Lists, queues: list[str]) -> list[Step]:
         random = Random(2)
@@ -115,11 +106,12 @@ class Cycles:
     queues: int = 1
     has_acks: bool = False
 
-    def __call__(self, run: Round) -> Result:
+    @contextmanager
+    def __call__(self, system: Any) -> Iterator[Replay]:
         queues = queue_names(self.queues)
         messages = payloads(self.payload, self.batch if self.payload is large_records else MESSAGES)
         bytes_min = min(map(len, messages))
-        with run.system.start() as server:
+        with system.start() as server:
             encoder: Http | Lists | Streams = Http(self.headers, self.has_acks)
             if server.scheme == "redis":
                 encoder = Streams() if self.has_acks else Lists()
@@ -134,7 +126,8 @@ class Cycles:
             ]
             plan = Plan(encoder.protocol)
             plan.add(cycles, sockets)
-            return run_plans(run, server, plan)
+            with start_generators(system.clients["generator"], server, [plan]) as replay:
+                yield replay
 
 
 def websocket_message(opcode: int, body: bytes) -> bytes:
@@ -168,9 +161,10 @@ class Calls:
 
     in_flight: int
 
-    def __call__(self, run: Round) -> Result:
+    @contextmanager
+    def __call__(self, system: Any) -> Iterator[Replay]:
         payload = records()
-        with run.system.start() as server:
+        with system.start() as server:
             if server.scheme == "nats":
                 plan, inbox = Plan(Protocol.NATS_CALLS), "_INBOX." + 22 * "a"
                 worker, caller = subscribe(server, "echo workers"), subscribe(server, f"{inbox}.*")
@@ -183,7 +177,8 @@ class Calls:
                 headers = (struct.pack("<BBH5I", 1, 1, 4, n, 0, 60_000, 0, len(payload)) for n in range(self.in_flight))
                 calls = websocket_message(0x82, b"".join(header + b"echo" + payload for header in headers))
             plan.add([[Step(b"")], [Step(calls)]], [worker, caller])
-            return run_plans(run, server, plan)
+            with start_generators(system.clients["generator"], server, [plan]) as replay:
+                yield replay
 
 
 def connect_to_shards(server: Server, per_shard: int) -> list[list[socket.socket]]:
@@ -217,23 +212,23 @@ class Crossings:
     # Above 1, each push is followed by a pop.
     batch: int = 1
 
-    def __call__(self, run: Round) -> Result:
+    @contextmanager
+    def __call__(self, system: Any) -> Iterator[Replay]:
         names = (f"jobs-{number}" for number in count())
-        crosses = run.system.crosses
-        with run.system.start() as [server]:
+        with system.start() as [server]:
             plans = [Plan(Protocol.HTTP, cpu) for cpu in CPUS]
             for shard, sockets in enumerate(connect_to_shards(server, self.connections_per_shard)):
                 for connection in sockets:
-                    queue = next(name for name in names if (owner(name, 2) != shard) == crosses)
+                    queue = next(name for name in names if (owner(name, 2) != shard) == system.crosses)
                     server.declare_drop_oldest(queue, 100)
                     plans[shard].add([self._steps(queue)], [connection])
             before = server.core_totals("requests", "hops")
-            result = run_plans(run, server, *plans)
+            with start_generators(system.clients["generator"], server, plans) as replay:
+                yield replay
             requests, frames = (new - old for new, old in zip(server.core_totals("requests", "hops"), before))
         # A frame can carry a whole pipeline.
-        if (frames > requests / 20) != crosses:
+        if (frames > requests / 20) != system.crosses:
             raise RunError(f"the queues are on the wrong shards: {requests:.0f} requests sent {frames:.0f} frames")
-        return result
 
     def _steps(self, queue: str) -> list[Step]:
         push = Http().push(queue, [records()] * self.batch)

@@ -56,7 +56,7 @@ TIMEOUT_S = 120
 @dataclass
 class Workload:
     name: str
-    # Takes a `Round`, and returns a value for each metric.
+    # Takes a `Round`, and returns a value for each metric. With the generator, it is one of replay_loads.py.
     measure: Callable
     metrics: list
     # The label of each peer in the results, and its name in systems.py.
@@ -408,7 +408,7 @@ BACKLOG_WORKERS = {
 def replayed(name, load, peers, rate=MESSAGES, queen="queen-no-spin"):
     """Busy polling is off, because it would count as work."""
     metrics = [rate, SERVER_BUSY, GENERATOR_BUSY]
-    return Workload(name, lambda run: dict(zip(metrics, load(run))), metrics, peers, queen, language="generator")
+    return Workload(name, load, metrics, peers, queen, language="generator")
 
 
 def replayed_crossings():

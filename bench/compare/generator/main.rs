@@ -1,7 +1,8 @@
 //! A load generator that costs less per request than the servers, because it replays prebuilt bytes.
 //!
-//! `queen-generator replay WARMUP_S DURATION_S` reads a plan from `replay.py`. It prints "start" after
-//! the warm-up, and then operations per second and the share of the time that it was busy.
+//! `queen-generator replay` reads a plan from `replay.py`, and then a line `WARMUP_S DURATION_S` for each
+//! turn. It prints "start" after the warm-up, and then operations per second and the share of the time
+//! that it was busy.
 //! `queen-generator fixed PORT REQUEST_BYTES` is the server with a fixed response.
 //! Both panic on any failure, which ends the measurement.
 
@@ -22,18 +23,17 @@ use crate::plan::Plan;
 
 fn main() {
     let arguments = Vec::from_iter(std::env::args().skip(1));
-    let seconds = |text: &str| Duration::from_secs_f64(text.parse().expect("seconds"));
     match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
-        ["replay", warmup, duration] => replay(seconds(warmup), seconds(duration)),
+        ["replay"] => replay(),
         ["fixed", port, bytes] => {
             fixed::serve(port.parse().expect("a port"), bytes.parse().expect("a size"));
         }
         ["has-io-uring"] => println!("{}", fixed::new_ring().is_ok()),
-        _ => panic!("usage: replay WARMUP_S DURATION_S | fixed PORT REQUEST_BYTES | has-io-uring"),
+        _ => panic!("usage: replay | fixed PORT REQUEST_BYTES | has-io-uring"),
     }
 }
 
-fn replay(warmup: Duration, duration: Duration) {
+fn replay() {
     let (plan, sockets) = Plan::read();
     let poll = epoll::create(epoll::CreateFlags::empty()).expect("create epoll");
     let mut connections = Vec::new();
@@ -57,11 +57,16 @@ fn replay(warmup: Duration, duration: Duration) {
         }
         (operations as f64, started.elapsed().as_secs_f64())
     };
-    run_for(warmup);
-    println!("start");
-    let cpu_before_s = cpu_s();
-    let (operations, elapsed_s) = run_for(duration);
-    println!("{} {}", operations / elapsed_s, (cpu_s() - cpu_before_s) / elapsed_s);
+    let seconds = |text: &str| Duration::from_secs_f64(text.parse().expect("seconds"));
+    for line in std::io::stdin().lines() {
+        let line = line.expect("read a turn");
+        let (warmup, duration) = line.split_once(' ').expect("two durations");
+        run_for(seconds(warmup));
+        println!("start");
+        let cpu_before_s = cpu_s();
+        let (operations, elapsed_s) = run_for(seconds(duration));
+        println!("{} {}", operations / elapsed_s, (cpu_s() - cpu_before_s) / elapsed_s);
+    }
 }
 
 fn cpu_s() -> f64 {

@@ -146,7 +146,7 @@ impl Harness {
             CatalogOp::Declare(configure) => {
                 let length = configure.options.max_length.expect("given");
                 self.stored.insert(configure.queue.as_str().to_owned(), length);
-                Command::Configure(Configure { stored: true, ..configure })
+                Command::Configure(Box::new(Configure { stored: true, ..configure }))
             }
             CatalogOp::Remove(queue) => {
                 self.stored.remove(queue.as_str());
@@ -198,12 +198,12 @@ impl Harness {
 }
 
 fn configure(queue: &'static str, length: u64) -> Command<'static> {
-    Command::Configure(Configure {
+    Command::Configure(Box::new(Configure {
         queue: QueueName::new(queue).expect("a name"),
         options: QueueOptions { max_length: Some(length), ..QueueOptions::default() },
         options_as_sent: format!("{{\"maxLength\":{length}}}").into(),
         stored: false,
-    })
+    }))
 }
 
 fn push(queue: &'static str, partition: &'static str) -> Command<'static> {
@@ -239,7 +239,7 @@ fn step(harness: &mut Harness, random: &mut Random) {
                 unreachable!("a configure")
             };
             let stored = true;
-            let command = Command::Configure(Configure { stored, ..configure });
+            let command = Command::Configure(Box::new(Configure { stored, ..*configure }));
             harness.send_home(RequestId::NONE, command);
         }
         5 if !harness.open.is_empty() && random.chance(30) => {

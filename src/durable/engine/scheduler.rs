@@ -111,7 +111,7 @@ struct Entry {
 
 impl Entry {
     fn is_long_poll(&self) -> bool {
-        matches!(&*self.request.command, Command::Pop(pop) if pop.wait_ms.is_some())
+        self.request.command.is_long_poll()
     }
 
     /// Whether a client chose the queues, and can name fewer. Spooled messages and due timers have

@@ -19,7 +19,7 @@ use queen_types::{RequestId, TenantId};
 /// A request to the durable engine.
 #[derive(Debug)]
 pub enum Command {
-    Configure(Configure),
+    Configure(Box<Configure>),
     Push(Vec<PushItem>),
     Pop(Pop),
     Ack(Vec<Ack>),
@@ -72,6 +72,11 @@ pub enum Command {
 impl Command {
     pub(crate) fn admin(op: impl AdminOp + 'static) -> Command {
         Command::Admin(Arc::new(op))
+    }
+
+    /// Whether this is a pop that may wait for messages.
+    pub fn is_long_poll(&self) -> bool {
+        matches!(self, Command::Pop(pop) if pop.wait_ms.is_some())
     }
 
     /// The command's KV, lock and timer operations.

@@ -104,12 +104,12 @@ pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
             limits::OPTIONS_BYTES_MAX
         )));
     }
-    Ok(Command::Configure(Configure {
+    Ok(Command::Configure(Box::new(Configure {
         queue,
         options: read_options(text)?,
         options_as_sent: Cow::Borrowed(text),
         stored: false,
-    }))
+    })))
 }
 
 /// Parses a declaration from the catalog, which stores the options as the client sent them.
@@ -267,7 +267,7 @@ mod tests {
 
     fn configure(body: &str) -> Result<Configure<'_>, RequestError> {
         match decode(&Request::for_test("", "", body))? {
-            Command::Configure(configure) => Ok(configure),
+            Command::Configure(configure) => Ok(*configure),
             other => panic!("{other:?}"),
         }
     }

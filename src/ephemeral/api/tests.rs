@@ -159,12 +159,12 @@ fn mismatched_command_panics() {
 
 #[test]
 fn configure_reports_sent_and_effective_options() {
-    let configure = Command::Configure(Configure {
+    let configure = Command::Configure(Box::new(Configure {
         queue: name(r#"a"b"#),
         options: QueueOptions::default(),
         options_as_sent: r#"{ "maxLength":1000 }"#.into(),
         stored: false,
-    });
+    }));
     let reply = Reply::Configured { effective: OPTIONS, durable: false };
     let (status, body) = response(&configure, reply);
     assert_eq!(status, 201);

@@ -68,7 +68,7 @@ impl ShardCore {
             Command::Pop(pop) if self.stopping => pop.wait_ms = None,
             _ => {}
         }
-        let is_long_poll = matches!(&command, Command::Pop(pop) if pop.wait_ms.is_some());
+        let is_long_poll = command.is_long_poll();
         let engine = self.engine.as_ref().expect("the engine is running");
         let may_search =
             matches!(command, Command::Ack(_) | Command::Replay(_) | Command::Admin(_));

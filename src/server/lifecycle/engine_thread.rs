@@ -241,7 +241,7 @@ impl Shards for ShardCores {
         if let Some(reservation) = reservation {
             self.registry.create_reserved(reservation, &configure.options);
         }
-        self.send_home(request_id, tenant, Command::Configure(configure));
+        self.send_home(request_id, tenant, Command::Configure(Box::new(configure)));
     }
 
     fn load(&mut self, declaration: Declaration, configure: Configure<'static>) {
@@ -249,7 +249,7 @@ impl Shards for ShardCores {
         let queue = declaration.queue.as_str();
         if self.serving.load(Ordering::SeqCst) {
             // Go through the home shard to stay in order with commands already sent to it.
-            self.send_home(RequestId::NONE, tenant, Command::Configure(configure));
+            self.send_home(RequestId::NONE, tenant, Command::Configure(Box::new(configure)));
         } else if let Err(err) = self.registry.load(tenant, queue, &configure.options) {
             tracing::error!(%tenant, queue, ?err, "failed to load a declared queue");
         } else if let Some(queue) = self.registry.peek(tenant, queue)

@@ -14,7 +14,7 @@ const TENANTS: Rules<'static> = Rules { tenancy: true, ..RULES };
 
 fn call(line: &str, body: &str, rules: &Rules<'_>) -> Result<(TenantId, Command), ApiError> {
     request(line, body.as_bytes(), rules, |intent| match intent {
-        Ok((tenant, Intent::Durable(command, _))) => Ok((tenant, command)),
+        Ok((tenant, Intent::Durable(command, _))) => Ok((tenant, *command)),
         Ok(_) => panic!("{line} is not a durable route"),
         Err(err) => Err(err),
     })

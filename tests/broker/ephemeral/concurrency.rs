@@ -404,12 +404,12 @@ fn drive_shard(number: u16, registry: &Arc<QueueRegistry>, policy: Policy) {
         }
     };
     let options = QueueOptions { max_length: Some(12), policy, ..QueueOptions::default() };
-    serve(Command::Configure(Configure {
+    serve(Command::Configure(Box::new(Configure {
         queue: queue(),
         options,
         options_as_sent: "{}".into(),
         stored: false,
-    }));
+    })));
     for round in 0..ROUNDS {
         let bytes = 1 + round as usize % 30;
         let pushed = serve(Command::Push(Push {

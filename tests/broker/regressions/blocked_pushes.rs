@@ -120,12 +120,12 @@ fn full_queue(pair: &mut ShardPair, holder: usize) {
         QueueOptions { max_length: Some(1), policy: Policy::DropOldest, ..QueueOptions::default() };
     pair.apply(
         home,
-        Command::Configure(Configure {
+        Command::Configure(Box::new(Configure {
             queue: QueueName::new(QUEUE).expect("valid name"),
             options,
             options_as_sent: "{}".into(),
             stored: false,
-        }),
+        })),
     );
     pair.apply(holder, push(QUEUE, &partition_of(QUEUE, holder), "1"));
     pair.deliver();

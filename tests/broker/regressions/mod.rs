@@ -94,12 +94,12 @@ impl TestShard {
     fn configure(&mut self, ms: u64, options: QueueOptions) {
         let reply = self.apply(
             ms,
-            queen_ephemeral::types::Command::Configure(Configure {
+            queen_ephemeral::types::Command::Configure(Box::new(Configure {
                 queue: queue(),
                 options,
                 options_as_sent: Cow::Borrowed("{}"),
                 stored: false,
-            }),
+            })),
         );
         assert!(matches!(reply, Some(Reply::Configured { .. })));
     }

@@ -158,7 +158,7 @@ impl Broker {
     }
 
     pub(super) fn configure(&mut self, queue: &str, options: &str) {
-        self.call(Command::Configure(read_declaration(queue, options).unwrap())).unwrap();
+        self.call(Command::Configure(Box::new(read_declaration(queue, options).unwrap()))).unwrap();
     }
 
     pub(super) fn push(

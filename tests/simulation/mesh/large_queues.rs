@@ -62,12 +62,12 @@ fn pop(group: &'static str) -> Pop<'static> {
 }
 
 fn configure(options: QueueOptions) -> Command<'static> {
-    Command::Configure(Configure {
+    Command::Configure(Box::new(Configure {
         queue: queue(),
         options,
         options_as_sent: "{}".into(),
         stored: false,
-    })
+    }))
 }
 
 fn drop_oldest(max_length: usize) -> Command<'static> {
@@ -393,7 +393,7 @@ fn simultaneous_pushes_evict_from_many_queues_in_slices() {
     for queue in queues.iter().cloned() {
         let Command::Configure(configure) = drop_oldest(1) else { unreachable!() };
         driver.call(Command::Push(Push { queue: queue.clone(), ..push_many(2_000) }));
-        driver.call(Command::Configure(Configure { queue, ..configure }));
+        driver.call(Command::Configure(Box::new(Configure { queue, ..*configure })));
     }
     let pushes = driver.submit_pushes(queues.into_iter().map(|queue| Push { queue, ..push(0) }));
     assert!(driver.dropped() < 2_500);

@@ -9,12 +9,12 @@ use super::world::{Kind, World};
 
 fn configure(world: &mut World, queue: &'static str, options: QueueOptions) {
     let effective = world.mesh.registry.config().effective(&options);
-    let command = Command::Configure(Configure {
+    let command = Command::Configure(Box::new(Configure {
         queue: QueueName::new(queue).expect("a name"),
         options,
         options_as_sent: "{}".into(),
         stored: false,
-    });
+    }));
     let kind = Kind::Configure(effective);
     world.submit(owner(queue, "Default"), (TENANT, queue), kind, command).expect("it is declared");
 }

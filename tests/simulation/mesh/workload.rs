@@ -574,12 +574,12 @@ impl Workload {
         queue_history.expires |= effective.ttl_ms.is_some();
         queue_history.offers |= effective.ttl_ms.is_some_and(|ms| ms < DEADLINE_RESOLUTION_MS);
         queue_history.evicts |= effective.policy == Policy::DropOldest;
-        let command = Command::Configure(Configure {
+        let command = Command::Configure(Box::new(Configure {
             queue: QueueName::new(queue).expect("a name"),
             options,
             options_as_sent: "{}".into(),
             stored: false,
-        });
+        }));
         (Kind::Configure(effective), command)
     }
 

@@ -48,7 +48,10 @@ fn act(audience: &mut Audience, random: &mut Random) {
         }
         9 => {
             let options = *random.pick(&["{}", EXPIRES]);
-            audience.command(node, Command::Configure(read_declaration(QUEUE, options).unwrap()));
+            audience.command(
+                node,
+                Command::Configure(Box::new(read_declaration(QUEUE, options).unwrap())),
+            );
         }
         10 => audience.command(node, Command::Delete(name)),
         11 => audience.command(node, Command::Reset(name)),

@@ -520,12 +520,12 @@ impl Simulation {
     ) -> CheckResult {
         // Otherwise it would be ambiguous whether a reply used the old or the new options.
         self.run_overdue()?;
-        let command = Command::Configure(Configure {
+        let command = Command::Configure(Box::new(Configure {
             queue: QueueName::new(queue).expect("a name"),
             options,
             options_as_sent: "{}".into(),
             stored: false,
-        });
+        }));
         let (_, reply) = self.command(tenant, command)?;
         let expected = self.model.configure(tenant, queue, &options);
         // A shorter TTL applies immediately.

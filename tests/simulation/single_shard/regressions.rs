@@ -105,12 +105,12 @@ impl Core {
     }
 
     fn configure(&mut self, window_buffer: WindowBuffer) {
-        let reply = self.command(Command::Configure(Configure {
+        let reply = self.command(Command::Configure(Box::new(Configure {
             queue: QueueName::new("q").expect("a name"),
             options: QueueOptions { window_buffer, ..QueueOptions::default() },
             options_as_sent: "{}".into(),
             stored: false,
-        }));
+        })));
         assert!(matches!(reply, Some(Reply::Configured { .. })), "{reply:?}");
     }
 

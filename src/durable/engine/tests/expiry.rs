@@ -246,12 +246,12 @@ fn republishing_stops_at_a_cycle_or_a_full_queue() {
                 max_size: Set(1),
                 ..OptionChanges::default()
             };
-            engine.start(Command::Configure(Configure {
+            engine.start(Command::Configure(Box::new(Configure {
                 queue: number.to_string().into(),
                 replace: false,
                 warnings: Vec::new(),
                 changes,
-            }));
+            })));
         }
         engine.push(if is_cycle { "0/p/a" } else { "0/p/a 1/p/b" });
         (0..queues + 2).for_each(|_| engine.advance(100));

@@ -212,12 +212,12 @@ impl Harness {
     fn configure(&mut self, change: impl FnOnce(&mut OptionChanges)) {
         let mut changes = OptionChanges::default();
         change(&mut changes);
-        self.call(Command::Configure(Configure {
+        self.call(Command::Configure(Box::new(Configure {
             queue: "q".into(),
             replace: false,
             changes,
             warnings: Vec::new(),
-        }))
+        })))
         .unwrap();
     }
 

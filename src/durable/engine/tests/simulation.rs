@@ -174,7 +174,7 @@ fn compare_pops(is_cold: bool, actions: &[(u8, usize)]) {
                 };
                 let configure =
                     Configure { queue: queue.into(), replace: false, changes, warnings: vec![] };
-                engine.call(Command::Configure(configure)).unwrap();
+                engine.call(Command::Configure(Box::new(configure))).unwrap();
             }
             // From here on, messages also expire in the background.
             7 if n % 4 == 0 => engine.start_tickers(),

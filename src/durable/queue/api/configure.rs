@@ -117,7 +117,7 @@ pub fn configure(request: &Request<'_>) -> Result<Command, ApiError> {
             ApiError::new(ErrorKind::Auth(err), text)
         })?;
     }
-    Ok(Command::Configure(configure))
+    Ok(Command::Configure(Box::new(configure)))
 }
 
 fn decode(request: &Request<'_>) -> Result<Configure, ApiError> {

@@ -16,7 +16,7 @@ use crate::routing;
 use crate::shard::Shard;
 use crate::shard::event::Event;
 use crate::types::{
-    Command, Configure, Depth, GroupDepth, QueueRef, Reply, ShardMessage, ShardOp, ShardOpResult,
+    Command, Depth, GroupDepth, QueueRef, Reply, ShardMessage, ShardOp, ShardOpResult,
 };
 use queen_types::{MonoTime, RequestError, RequestId, TenantId, cores_of, fits_fair_share};
 
@@ -147,10 +147,10 @@ impl Shard {
     /// PostgreSQL.
     #[cold]
     fn exceeds_command_limit(&self, tenant: TenantId, command: &Command<'_>) -> bool {
-        let is_exempt = matches!(
-            command,
-            Command::Delete(_) | Command::Configure(Configure { stored: true, .. })
-        );
+        let is_exempt = match command {
+            Command::Configure(configure) => configure.stored,
+            command => matches!(command, Command::Delete(_)),
+        };
         let Some(name) = routing::whole_queue(command).filter(|_| !is_exempt) else {
             return false;
         };

@@ -52,7 +52,7 @@ impl Test {
             implicit_idle_ms: IDLE_MS,
         };
         let mut test = Test { shard: Shard::new(settings, registry), now: MonoTime::ZERO };
-        test.call(Command::Configure(read_declaration("q", options).unwrap()));
+        test.call(Command::Configure(Box::new(read_declaration("q", options).unwrap())));
         test
     }
 

@@ -143,7 +143,7 @@ impl Test {
         let options = QueueOptions { max_length: Some(max_length), policy, ..Default::default() };
         let configure =
             Configure { queue: queue(), options, options_as_sent: "{}".into(), stored: false };
-        self.apply(client(0), Command::Configure(configure));
+        self.apply(client(0), Command::Configure(Box::new(configure)));
     }
 
     fn traffic_after(&mut self, ms: u64) -> QueueTraffic {

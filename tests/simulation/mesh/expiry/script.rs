@@ -75,7 +75,7 @@ impl Script {
         let group = || GroupName::new(words[1]).unwrap();
         let queue = QueueName::new(QUEUE).unwrap();
         let command = match words[0] {
-            "configure" => Command::Configure(read_declaration(QUEUE, words[1]).unwrap()),
+            "configure" => Command::Configure(Box::new(read_declaration(QUEUE, words[1]).unwrap())),
             "push" => {
                 let messages =
                     words[1..].iter().map(|word| word.split_once(':').unwrap_or((word, "")));

@@ -120,7 +120,8 @@ impl Test {
     }
 
     fn declare(&mut self, queue: &str) {
-        self.call(queue, Command::Configure(read_declaration(queue, "{}").unwrap())).unwrap();
+        self.call(queue, Command::Configure(Box::new(read_declaration(queue, "{}").unwrap())))
+            .unwrap();
     }
 
     fn push(&mut self, queue: &str, count: usize) -> Result<(), RequestError> {

@@ -208,12 +208,12 @@ impl Shards {
     }
 
     fn configure(&mut self, options: QueueOptions) {
-        let configure = Command::Configure(Configure {
+        let configure = Command::Configure(Box::new(Configure {
             queue: self.queue(),
             options,
             options_as_sent: "{}".into(),
             stored: false,
-        });
+        }));
         let request_id = self.command(self.home(), configure);
         let reply = self.reply(request_id);
         assert!(matches!(reply, Some(Reply::Configured { .. })));

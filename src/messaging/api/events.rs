@@ -13,6 +13,8 @@ use queen_types::limits::STREAM_PART_BYTES;
 
 pub(super) const MEDIA_TYPE: &str = "text/event-stream";
 
+pub(super) const COMMENT: &str = ": keep-alive\n\n";
+
 /// Without the second, nginx collects the events in its buffer.
 const HEADERS: &str = "cache-control: no-cache\r\nx-accel-buffering: no";
 
@@ -56,7 +58,7 @@ pub fn encode(events: &[CallerEvent], style: ResponseStyle) -> Chunk {
     let mut chunk = Chunk::default();
     write_chunk(&mut chunk.bytes, style, |out| {
         if events.is_empty() {
-            put(out, ": keep-alive\n\n");
+            put(out, COMMENT);
         }
         chunk.is_last = events.iter().any(|event| {
             write_event(event, out).unwrap_or_else(|problem| {
@@ -101,20 +103,24 @@ fn put_part(body: &Body, out: &mut BytesMut) -> Result<(), &'static str> {
     Ok(())
 }
 
-fn put_event(name: &str, out: &mut BytesMut, put_json: impl FnOnce(&mut BytesMut)) {
+pub(super) fn put_event(name: &str, out: &mut BytesMut, put_json: impl FnOnce(&mut BytesMut)) {
     for text in ["event: ", name, "\n"] {
         put(out, text);
     }
     put_data(out, put_json);
 }
 
-fn put_data(out: &mut BytesMut, put_json: impl FnOnce(&mut BytesMut)) {
+pub(super) fn put_data(out: &mut BytesMut, put_json: impl FnOnce(&mut BytesMut)) {
     put(out, "data: ");
     let start = out.len();
     put_json(out);
-    // A line break would end the field. In valid JSON it can only be whitespace.
-    for byte in &mut out[start..] {
+    replace_line_breaks(&mut out[start..]);
+    put(out, "\n\n");
+}
+
+/// A line break would end the field. In valid JSON it can only be whitespace.
+pub(super) fn replace_line_breaks(json: &mut [u8]) {
+    for byte in json {
         *byte = if matches!(*byte, b'\n' | b'\r') { b' ' } else { *byte };
     }
-    put(out, "\n\n");
 }

@@ -3,12 +3,13 @@
 //! Each entry counts the readers whose next entry it is. The log thus knows in constant time when
 //! its oldest entry is no longer needed, and eviction does not visit the readers.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
-use queen_types::MonoTime;
+use queen_types::{BufferCharge, MonoTime};
 
 /// The estimated memory of an entry, apart from its payload.
 pub(super) const ENTRY_BYTES: u64 = 128;
@@ -24,6 +25,27 @@ pub struct Published {
     /// The subject of the publisher's token.
     pub subject: Option<Arc<str>>,
     pub(super) expires_at: MonoTime,
+    /// Alive while an event stream has yet to write a large payload.
+    pub(crate) event_payload: RefCell<Weak<EventPayload>>,
+}
+
+impl Published {
+    pub(super) fn new(payload: Bytes, subject: Option<Arc<str>>, expires_at: MonoTime) -> Self {
+        Published { payload, subject, expires_at, event_payload: RefCell::default() }
+    }
+
+    /// Whether another event stream can hold the payload without using more memory.
+    pub fn has_event_payload(&self) -> bool {
+        self.event_payload.borrow().strong_count() > 0
+    }
+}
+
+/// A payload without line breaks. It counts against the response budget once for all event streams
+/// of the shard, so that those that stall on one message leave room for the others.
+#[derive(Debug)]
+pub(crate) struct EventPayload {
+    pub(crate) bytes: Bytes,
+    pub(crate) _charge: BufferCharge,
 }
 
 #[derive(Debug)]
@@ -150,7 +172,7 @@ mod tests {
     use super::*;
 
     fn message() -> Option<Published> {
-        Some(Published { payload: "123".into(), subject: None, expires_at: MonoTime::NEVER })
+        Some(Published::new("123".into(), None, MonoTime::NEVER))
     }
 
     #[test]

@@ -198,15 +198,20 @@ impl<D> Outbox<D> {
             return open.frames;
         }
         self.complete_message();
+        self.acquire_buffer();
+        self.open = Some(OpenMessage { kind, start: self.buffer.len(), frames: 1 });
+        self.buffer.put_u32(0);
+        1
+    }
+
+    #[inline(always)]
+    fn acquire_buffer(&mut self) {
         if self.buffer.capacity() == 0 {
             // A large buffer could stay here for long, without being charged.
             self.is_pooled = !self.is_blocked();
             let pooled = POOL.with_borrow_mut(|pool| pool.pop_if(|_| self.is_pooled));
             self.buffer = pooled.unwrap_or_else(|| BytesMut::with_capacity(BUFFER_BYTES_MIN));
         }
-        self.open = Some(OpenMessage { kind, start: self.buffer.len(), frames: 1 });
-        self.buffer.put_u32(0);
-        1
     }
 
     #[inline]
@@ -236,6 +241,19 @@ impl<D> Outbox<D> {
             self.piece_bytes -= self.pieces.pop_back().map_or(0, |last| last.bytes.len());
         }
         self.push_raw(frame.into());
+    }
+
+    pub(super) fn push_unframed(&mut self, write: impl FnOnce(&mut BytesMut)) {
+        self.acquire_buffer();
+        write(&mut self.buffer);
+        self.limit_buffer();
+    }
+
+    pub(super) fn push_shared(&mut self, bytes: Bytes) {
+        self.complete_piece();
+        self.piece_bytes += bytes.len();
+        let charge = BufferCharge::NONE;
+        self.pieces.push_back(Piece { bytes, deliveries: Vec::new(), is_start: false, charge });
     }
 
     pub(super) fn push_raw(&mut self, bytes: Bytes) {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::{SessionDriver, Sessions};
 use crate::request::handler::RequestHandler;
 use queen_messaging::api::session::data::{self, Encoded};
+use queen_messaging::api::subscribe::Event;
 use queen_messaging::{Published, Sink};
 use queen_runtime as runtime;
 use queen_types::limits::UNBUDGETED_BYTES;
@@ -74,6 +75,7 @@ impl Sink for Turn<'_> {
             return false;
         }
         if payload.len() > UNBUDGETED_BYTES
+            && !(self.driver.events.is_some() && message.has_event_payload())
             && !(self.driver.socket.allows_deferrable(payload.len())
                 && self.driver.socket.fits_user_share_or_overdraft(payload.len())
                 && self.driver.session.borrow_mut().count_output().is_ok())
@@ -82,7 +84,10 @@ impl Sink for Turn<'_> {
             return false;
         }
         self.messages += 1;
-        self.send(data::message(id, subject.as_deref(), payload));
+        match &self.driver.events {
+            None => self.send(data::message(id, subject.as_deref(), payload)),
+            Some(events) => self.bytes += events.queue(Event::Message(message)),
+        }
         true
     }
 
@@ -91,7 +96,10 @@ impl Sink for Turn<'_> {
     }
 
     fn send_gap(&mut self, id: u32) {
-        self.send(data::gap(id));
+        match &self.driver.events {
+            None => self.send(data::gap(id)),
+            Some(events) => self.bytes += events.queue(Event::Gap),
+        }
     }
 }
 
@@ -127,6 +135,9 @@ impl Sessions {
                 let mut session = session.borrow_mut();
                 session.count_deliveries(turn.messages);
                 _ = session.count_output();
+            } else if let Some(events) = driver.events.as_ref().filter(|_| turn.bytes > 0) {
+                events.record_output(now);
+                session.borrow().refill_stream(messaging, now, turn.messages);
             }
             if !is_flushed {
                 unfinished_turn.0.set(Some(socket.unsent_bytes()));

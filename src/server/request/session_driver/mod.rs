@@ -3,6 +3,7 @@
 mod credentials;
 mod deliveries;
 mod directory;
+mod event_writer;
 mod sink;
 mod tasks;
 
@@ -10,15 +11,19 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use slab::Slab;
 
 use super::handler::RequestHandler;
 use credentials::Credentials;
 use deliveries::UnfinishedTurn;
 pub(crate) use directory::SessionDirectory;
+use event_writer::EventWriter;
 use queen_api::{ApiError, Request};
 use queen_auth::SessionToken;
 use queen_cluster::JoinState;
+use queen_http::{Head, ResponseStyle};
+use queen_messaging::api::subscribe::Subscription;
 use queen_messaging::session::{EndUsers, STOPPING, Session};
 use queen_messaging::{Departure, Messaging, UnsentCall};
 use queen_net::Connections;
@@ -71,6 +76,8 @@ struct SessionDriver {
     /// Its key in [`Sessions::all`].
     slot: u32,
     socket: Rc<WebSocket<UnsentCall>>,
+    /// Set if the client reads Server-Sent Events, instead of frames.
+    events: Option<Rc<EventWriter>>,
     session: RefCell<Session<SocketSink>>,
     /// `None` before `connect`, and if the session needs no token.
     token: RefCell<Option<SessionToken>>,
@@ -107,30 +114,53 @@ impl Sessions {
         let head = request.head.expect("sessions are not forwarded");
         let credentials = Credentials::of(&handler.router, head)?;
         let response = handshake::accept(head).map_err(|err| ApiError::from(&err))?;
+        if let Some(socket) = take_socket(handler, request_id, head, response)? {
+            tasks::start(&self.add(handler, socket, None), credentials);
+        }
+        Ok(())
+    }
+
+    /// Turns the connection of a request into a session that sends Server-Sent Events.
+    ///
+    /// # Errors
+    /// The request is pipelined, its token has just expired, or the broker is stopping.
+    #[cold]
+    pub(super) fn accept_stream(
+        &self,
+        handler: &RequestHandler,
+        request: &Request<'_>,
+        request_id: RequestId,
+        subscription: Subscription,
+    ) -> Result<(), ApiError> {
+        let head = request.head.expect("sessions are not forwarded");
+        let router = &handler.router;
+        let (tenant, token) = Credentials::of(router, head)?.connect(router, None, None)?;
+        // The head of the response waits for the registration, which can fail.
+        if let Some(socket) = take_socket(handler, request_id, head, Bytes::new())? {
+            let events = Rc::new(EventWriter::new(&socket, ResponseStyle::of(head)));
+            let driver = self.add(handler, socket, Some(events));
+            tasks::start_stream(&driver, tenant, token, subscription);
+        }
+        Ok(())
+    }
+
+    /// Adds a session, whose tasks the caller must start.
+    fn add(
+        &self,
+        handler: &RequestHandler,
+        socket: Rc<WebSocket<UnsentCall>>,
+        events: Option<Rc<EventWriter>>,
+    ) -> Rc<SessionDriver> {
         let connections = &handler.connections;
-        if connections.is_stopping() {
-            return Err(STOPPING.into());
-        }
-        // That response would follow the 101, in the middle of the session's frames.
-        if connections.has_earlier_response(request_id) {
-            let text = "a handshake cannot be pipelined; wait for the earlier responses";
-            return Err(RequestError::bad_request(text).into());
-        }
-        let socket = match connections.upgrade_to_websocket(request_id, head, response) {
-            Ok(socket) => socket,
-            Err(err) => {
-                tracing::warn!("failed to open a session: {err}");
-                return Ok(());
-            }
-        };
         let slot = self.all.borrow().vacant_key() as u32;
         let calls = connections.connection_budget().charge(None, 0);
-        let sink = SocketSink { socket: Rc::clone(&socket), calls };
+        let sink = SocketSink { socket: Rc::clone(&socket), events: events.clone(), calls };
         let session = Session::new(runtime::now(), slot, Arc::clone(&handler.counters), sink);
         let driver = Rc::new(SessionDriver {
             connections: connections.clone(),
             slot,
             socket,
+            events,
             session: RefCell::new(session),
             token: RefCell::default(),
             unfinished_turn: UnfinishedTurn::default(),
@@ -139,13 +169,12 @@ impl Sessions {
         });
         self.all.borrow_mut().insert(Rc::clone(&driver));
         handler.counters.sessions.open.add(1);
-        tasks::start(&driver, credentials);
         if !self.is_ticking.replace(true) {
             self.shared.directory.add_core(handler.core_id);
             let connections = connections.clone();
             runtime::spawn(async move { connections.service().sessions.tick(&connections).await });
         }
-        Ok(())
+        driver
     }
 
     /// Runs `action` for a session to which `Messaging` has output.
@@ -216,6 +245,27 @@ impl Sessions {
     }
 }
 
+/// Takes over the socket of a request, with `response` as its first output. Returns `None` if the
+/// connection has failed.
+fn take_socket(
+    RequestHandler { connections, .. }: &RequestHandler,
+    request_id: RequestId,
+    head: &Head<'_>,
+    response: Bytes,
+) -> Result<Option<Rc<WebSocket<UnsentCall>>>, ApiError> {
+    if connections.is_stopping() {
+        return Err(STOPPING.into());
+    }
+    // That response would be written in the middle of the session's output.
+    if connections.has_earlier_response(request_id) {
+        let text =
+            "a handshake or subscription cannot be pipelined; wait for the earlier responses";
+        return Err(RequestError::bad_request(text).into());
+    }
+    let socket = connections.upgrade_to_websocket(request_id, head, response);
+    Ok(socket.inspect_err(|err| tracing::warn!("failed to open a session: {err}")).ok())
+}
+
 impl SessionDriver {
     fn handler(&self) -> &RequestHandler {
         self.connections.service()
@@ -232,7 +282,9 @@ impl SessionDriver {
     }
 
     fn tick(&self) {
-        if let Err(reason) = self.socket.tick() {
+        let ticked =
+            self.events.as_ref().map_or_else(|| self.socket.tick(), |events| events.tick());
+        if let Err(reason) = ticked {
             return self
                 .input(|it, messaging, _| it.abandon(messaging, reason, Departure::Unresponsive));
         }

@@ -4,8 +4,10 @@ use std::rc::Rc;
 
 use bytes::BytesMut;
 
+use super::event_writer::EventWriter;
 use queen_messaging::UnsentCall;
 use queen_messaging::api::session::data::Encoded;
+use queen_messaging::api::subscribe::Event;
 use queen_messaging::session::FrameSink;
 use queen_net::ConnectionCharge;
 use queen_net::websocket::{CloseReason, WebSocket};
@@ -19,12 +21,15 @@ const EXEMPT_CALLS: usize = 16;
 
 pub(crate) struct SocketSink {
     pub(super) socket: Rc<WebSocket<UnsentCall>>,
+    pub(super) events: Option<Rc<EventWriter>>,
     pub(super) calls: ConnectionCharge,
 }
 
 impl FrameSink for SocketSink {
     fn send_control(&mut self, write: impl FnOnce(&mut BytesMut)) {
-        self.socket.respond(write);
+        if self.events.is_none() {
+            self.socket.respond(write);
+        }
     }
 
     #[inline]
@@ -38,11 +43,15 @@ impl FrameSink for SocketSink {
     }
 
     fn close(&mut self, reason: CloseReason) {
-        self.socket.close(reason);
+        match &self.events {
+            None => self.socket.close(reason),
+            Some(events) => events.close(reason),
+        }
     }
 
     fn discard(&mut self) -> Vec<UnsentCall> {
-        self.socket.discard_output()
+        // Events contain no calls, and the head of the response or half of an event could be lost.
+        if self.events.is_some() { Vec::new() } else { self.socket.discard_output() }
     }
 
     fn unsent_bytes(&self) -> usize {
@@ -71,5 +80,15 @@ impl FrameSink for SocketSink {
 
     fn set_calls(&mut self, calls: usize) {
         self.calls.set(calls.saturating_sub(EXEMPT_CALLS) * CALL_BYTES);
+    }
+
+    fn is_event_stream(&self) -> bool {
+        self.events.is_some()
+    }
+
+    fn send_event(&mut self, event: Event<'_>) {
+        if let Some(events) = &self.events {
+            events.send(event);
+        }
     }
 }

@@ -12,6 +12,7 @@ use queen_cluster::JoinState;
 use queen_messaging::Departure;
 use queen_messaging::api::session::control::{ClientNames, Frame, Operation, decode};
 use queen_messaging::api::session::data::{CallFrame, PublishFrame, check_published};
+use queen_messaging::api::subscribe::Subscription;
 use queen_messaging::session::{Admission, Client, Pause};
 use queen_net::websocket::decoder::Payload;
 use queen_net::websocket::{CloseReason, Message, ReadEnd, Reader};
@@ -40,6 +41,37 @@ pub(super) fn start(driver: &Rc<SessionDriver>, credentials: Credentials) {
     driver.running_tasks.set(2);
     runtime::spawn(read(Rc::clone(driver), credentials));
     runtime::spawn(write(Rc::clone(driver)));
+}
+
+/// Like [`start`], for an event stream. Its request stands for the frames `connect` and `subscribe`.
+pub(super) fn start_stream(
+    driver: &Rc<SessionDriver>,
+    tenant: TenantId,
+    token: Option<SessionToken>,
+    subscription: Subscription,
+) {
+    let names = ClientNames { name: None, library: Some("event-stream".into()), version: None };
+    let connected = connect(driver, None, tenant, token, names);
+    driver.input(|session, messaging, now| {
+        if let Err(err) =
+            connected.and_then(|()| session.start_stream(messaging, now, subscription))
+        {
+            session.fail_stream(messaging, &err.into());
+        }
+    });
+    // The session must know at once whether the broker is still a part of its cluster.
+    driver.tick();
+    driver.running_tasks.set(2);
+    runtime::spawn(wait_for_hangup(Rc::clone(driver)));
+    runtime::spawn(write(Rc::clone(driver)));
+}
+
+/// The reading task of an event stream, which discards any input.
+async fn wait_for_hangup(driver: Rc<SessionDriver>) {
+    Reader::default().finish(&driver.socket).await;
+    Box::pin(driver.connections.take_socket_turn()).await;
+    driver.input(|it, messaging, _| it.abandon(messaging, CloseReason::NORMAL, Departure::Closed));
+    finish_task(&driver);
 }
 
 fn finish_task(driver: &SessionDriver) {

@@ -7,6 +7,8 @@ use std::time::Duration;
 use queen_runtime::BlockingStream;
 use serde_json::Value;
 
+use super::event_stream::SUBSCRIBE_PATH;
+
 /// Few enough requests that their responses fit in the socket buffers.
 const PIPELINE_DEPTH: usize = 50;
 
@@ -150,6 +152,7 @@ impl Client {
         self.send_raw(&bytes);
     }
 
+    /// The response to a subscription has no end, so its body is only the first chunk.
     #[track_caller]
     pub fn request(&mut self, method: &str, target: &str, body: Option<&[u8]>) -> Response {
         if self.closing {
@@ -158,7 +161,21 @@ impl Client {
             self.closing = false;
         }
         self.send(method, target, body);
-        self.read_for(method).unwrap_or_else(|err| panic!("{method} {target}: {err}"))
+        let is_endless = method == "GET" && target.starts_with(SUBSCRIBE_PATH);
+        let response = if is_endless { self.read_start() } else { self.read_for(method) };
+        response.unwrap_or_else(|err| panic!("{method} {target}: {err}"))
+    }
+
+    /// Like [`Self::try_read`], but returns after the first chunk of a chunked body.
+    pub fn read_start(&mut self) -> io::Result<Response> {
+        let mut response = self.read_head()?;
+        self.closing = response.header("connection") == Some("close");
+        let length = match response.header("content-length") {
+            Some(length) => length.parse(),
+            None => usize::from_str_radix(&self.take_line()?, 16),
+        };
+        response.body = self.take(length.expect("valid length"))?;
+        Ok(response)
     }
 
     #[track_caller]
@@ -288,7 +305,7 @@ impl Client {
         }
     }
 
-    fn read_head(&mut self) -> io::Result<Response> {
+    pub(crate) fn read_head(&mut self) -> io::Result<Response> {
         let line = self.take_line()?;
         let status = line
             .strip_prefix("HTTP/1.1 ")

@@ -6,6 +6,7 @@ pub mod client;
 pub mod cluster;
 pub mod cores;
 pub mod data_dir;
+pub mod event_stream;
 pub mod link;
 pub mod parked;
 pub mod pg_proxy;

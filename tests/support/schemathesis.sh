@@ -15,8 +15,8 @@ source tests/support/broker.sh
 
 export SCHEMATHESIS_HOOKS=$PWD/tests/support/schemathesis_hooks.py PYTHONDONTWRITEBYTECODE=1
 cd "$work"
-# A pause switch would make all later requests fail with 503.
+# A pause switch would make all later requests fail with 503, and a subscription never ends.
 "$venv/bin/schemathesis" run "$url/openapi.json" --seed "${QUEEN_TEST_SEED:-1}" --max-examples 15 \
-  --phases coverage,fuzzing --exclude-name-regex '^POST /api/v1/system/' \
+  --phases coverage,fuzzing --exclude-name-regex '^POST /api/v1/system/|/subscribe$' \
   --checks no_internal_error,status_code_conformance,content_type_conformance,response_schema_conformance \
   --suppress-health-check all --warnings off --generation-database none --request-timeout 120 --no-color

@@ -6,6 +6,7 @@ use queen_types::{BrokerNumber, Placement, PlacementKey, TenantId};
 
 use super::*;
 use crate::support::broker::free_port;
+use crate::support::event_stream::EventStream;
 use crate::support::eventually;
 use crate::support::link::Link;
 use crate::support::queue::{name_with_owners, numbers};
@@ -106,6 +107,7 @@ fn isolated_leader_is_replaced_and_joins_again() {
     let (mut stranded, mut client) = (isolated.session(), third.session());
     client.serve(&service, json!({}));
     let subscriber = client.subscribe(&topic, json!({"credit": 9}));
+    let stream = EventStream::open(isolated.plain_client(), &format!("queue={topic}"));
 
     network.separate(1, 2);
     network.separate(1, 3);
@@ -116,6 +118,7 @@ fn isolated_leader_is_replaced_and_joins_again() {
     client.echo();
     assert_eq!(caller.reply(call), "moved");
     stranded.next("reconnect");
+    stream.expect_error("ephemeral_unavailable");
     wait_until_served(&queue, second, third);
 
     // It can learn of its exclusion only from PostgreSQL.

@@ -17,6 +17,7 @@ use super::routes::{Route, Routes};
 use super::sessions;
 use super::state::{self, TENANTS, Tenant};
 use super::{HANG_TIMEOUT, chance, pick};
+use crate::support::event_stream::SUBSCRIBE_PATH;
 use crate::support::poll::{sleep, step};
 use crate::support::session::SESSION_PATH;
 use crate::support::{Broker, Client, Response};
@@ -104,6 +105,7 @@ impl Traffic {
                 0 => _ = state::widen_durable(address, tenant),
                 1..20 => _ = state::widen_ephemeral(address, tenant),
                 20..120 => self.run_session(rng, address, tenant),
+                120..130 => self.run_event_stream(rng, address, tenant),
                 _ => self.run_pipeline(rng, address, tenant),
             }
         }
@@ -112,6 +114,25 @@ impl Traffic {
     fn run_session(&self, rng: &mut Rng, address: SocketAddr, tenant: &Tenant) {
         if sessions::run(rng, address, tenant, &self.routes.document) {
             *self.successes.lock().unwrap().entry(("GET", SESSION_PATH)).or_default() += 1;
+        }
+    }
+
+    /// Subscribes, and leaves after some time without reading.
+    fn run_event_stream(&self, rng: &mut Rng, address: SocketAddr, tenant: &Tenant) {
+        let mut routes = self.routes.features.iter().flatten();
+        let route = routes.find(|route| route.pattern == SUBSCRIBE_PATH).expect("the route");
+        let request = self.request(rng, route, tenant);
+        let Ok(mut client) = Client::try_connect(address) else {
+            return step();
+        };
+        client.set_read_timeout(Duration::from_secs(1));
+        if let Ok(response) = client.try_send_raw(&request.bytes).and_then(|()| client.read_start())
+        {
+            self.check(&request, &response, tenant);
+        }
+        sleep(Duration::from_millis(rng.u64(..100)));
+        if rng.bool() {
+            client.reset();
         }
     }
 
@@ -160,7 +181,7 @@ impl Traffic {
             generator.record = self.best_record(generator.rng, &generator.keys, tenant);
             (target, body) = generator.target_and_body(route);
         }
-        let is_long_poll = generator.is_long_poll;
+        let is_long_poll = generator.is_long_poll || route.pattern == SUBSCRIBE_PATH;
         let mut body = body.into_bytes();
         if chance(rng, 5) {
             corrupt(rng, &mut body);
@@ -260,7 +281,8 @@ impl Traffic {
         requests: &'a [Request<'a>],
         tenant: &Tenant,
     ) -> Option<&'a Request<'a>> {
-        for request in requests {
+        // No response follows that to a subscription.
+        for request in requests.iter().take_while(|it| it.route.pattern != SUBSCRIBE_PATH) {
             match client.try_read() {
                 Ok(response) => self.check(request, &response, tenant),
                 Err(err) => return (err.kind() == ErrorKind::WouldBlock).then_some(request),

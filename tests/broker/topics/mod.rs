@@ -1,6 +1,7 @@
 //! Topics: publishes, subscribers and gaps.
 
 mod backlog;
+mod event_streams;
 mod isolation;
 mod links;
 mod members;

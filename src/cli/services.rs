@@ -1,9 +1,10 @@
-//! The `services` command: the calls of every service, or the details and workers of one.
+//! The `services` command: the calls of every service, or the details, workers and oldest calls of one.
 
 use serde_json::Value;
 
 use super::activity::{self, ROWS_MAX};
 use super::client::Client;
+use super::json::elements;
 use super::listing::{self, Listing, WORKERS, decimal, milliseconds};
 use super::output::{self, text};
 use super::{CliError, CliResult};
@@ -37,16 +38,38 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
         ("Slots in use", listing::slots(service)),
         ("Waiting calls", text(&service["waiting"])),
         ("Calls", outcomes(service)),
+        ("Keyed calls", choices(&service["keyedCalls"])),
         ("Application errors", listing::application_errors(service)),
         ("Waiting time", percentiles(&service["waitMs"])),
         ("Handler time", percentiles(&service["handlerMs"])),
+        ("Time to first part", percentiles(&service["firstPartMs"])),
         ("Last error", with_time(&service["lastError"], "code")),
         ("Last handler error", with_time(&service["lastHandlerError"], "message")),
     ])?;
     let workers = Listing { layout: &WORKERS, sort: "", response: service.clone() };
-    match workers.rows().len() {
-        0 => Ok(()),
-        count => output::line(format!("\n{}", workers.table(count, usize::MAX))),
+    if let count @ 1.. = workers.rows().len() {
+        output::line(format!("\n{}", workers.table(count, usize::MAX)))?;
+    }
+    match elements(&service["oldestCalls"]) {
+        [] => Ok(()),
+        calls => output::line(format!("\nOldest running calls:\n{}", call_table(calls))),
+    }
+}
+
+fn call_table(calls: &[Value]) -> String {
+    let rows = calls.iter().map(|call| {
+        let state = if call["cancelled"] == true { "cancelled" } else { "running" };
+        let mut cells = vec![milliseconds(&call["ageMs"]), state.to_owned()];
+        cells.extend(["parts", "worker", "caller", "subject"].map(|field| text(&call[field])));
+        cells
+    });
+    output::table(&["AGE", "STATE", "PARTS", "WORKER", "CALLER", "SUBJECT"], rows)
+}
+
+fn choices(keyed_calls: &Value) -> String {
+    match ["first", "other"].map(|choice| keyed_calls[choice].as_u64().unwrap_or(0)) {
+        [0, 0] => String::new(),
+        [first, other] => format!("{first} to their first choice, {other} to another worker"),
     }
 }
 

@@ -16,7 +16,7 @@ mod queue;
 mod requests;
 mod sessions;
 
-pub use calls::{CallOutcome, CallStats, CallTally, OutcomeCounts};
+pub use calls::{CallOutcome, CallStats, CallTally, KeyChoices, OutcomeCounts};
 pub use counters::{CoreCounters, LocalCounter, MetricsRegistry};
 pub use durations::{Durations, Percentiles};
 pub use exposition::{Exposition, Family, Value};

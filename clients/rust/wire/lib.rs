@@ -35,6 +35,9 @@ pub const BROADCAST: u8 = 4;
 pub const PART: u8 = 8;
 pub const TTL: u8 = 16;
 pub const END_USER: u8 = 32;
+/// The name of a call starts with `maxWaitMs` in four bytes, the length of the routing key in one,
+/// and the key. Zero stands for none.
+pub const OPTIONS: u8 = 64;
 
 /// The header of a data frame, apart from its [`Lengths`].
 #[derive(Clone, Copy, Debug, Default)]

@@ -29,14 +29,14 @@ const OUTLIER_EXCESS: u32 = CALLS * ONE_CALL * 2 / 3;
 const TOLERATED_REJECTIONS: u8 = 3;
 
 /// How long a failure affects the rank, and the longest pause.
-const PENALTY_MS: u64 = 10_000;
+pub(super) const PENALTY_MS: u64 = 10_000;
 
 /// The longest pause while the other workers leave calls waiting for long.
 const SHORT_PAUSE_MS: u64 = 1_000;
 
 /// A pause is this many times as long as the worker has been an outlier. A series of failures that is
 /// due to chance thus costs little, however short the handlers are.
-const PAUSE_FACTOR: u64 = 4;
+pub(super) const PAUSE_FACTOR: u64 = 4;
 
 /// From 0 to `CALLS * ONE_CALL`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

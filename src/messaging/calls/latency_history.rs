@@ -57,8 +57,17 @@ impl LatencyHistory {
     pub(super) fn on_success(&mut self, handler_us: u32, is_slow: bool) {
         let average_us = self.average_us.unwrap_or(handler_us);
         self.average_us = Some(average_us - average_us / CALLS + handler_us / CALLS);
-        self.score =
-            if is_slow { SCORE_MAX.min(self.score + 1) } else { self.score.saturating_sub(2) };
+        if is_slow {
+            self.score = SCORE_MAX.min(self.score + 1);
+        } else {
+            self.on_fast_call();
+        }
+    }
+
+    /// Counts a call that was not slow, without changing the average.
+    #[inline]
+    pub(super) fn on_fast_call(&mut self) {
+        self.score = self.score.saturating_sub(2);
     }
 
     /// If the worker is slow, returns the calls that others get between two of its trials.

@@ -3,7 +3,7 @@
 //! | Role | Modules |
 //! |---|---|
 //! | Caller's shard | `callers`, `stop_gate` |
-//! | Home shard | `service`, `pool`, `error_history`, `capacity`, `unserved` |
+//! | Home shard | `service`, `pool`, `error_history`, `key_ranking`, `key_failures`, `oldest_calls`, `capacity`, `unserved` |
 //! | Worker's shard | `workers` |
 //! | Several | `census`, `window` |
 
@@ -11,7 +11,10 @@ pub(super) mod callers;
 mod capacity;
 pub(super) mod census;
 mod error_history;
+mod key_failures;
+mod key_ranking;
 mod latency_history;
+mod oldest_calls;
 mod pool;
 mod publish_window;
 pub(super) mod service;

@@ -1,13 +1,15 @@
 //! A call to a service, and its outcomes.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::QueueAddress;
 use queen_api::Failure;
-use queen_types::MonoTime;
+use queen_types::{MonoTime, RequestError};
 
 /// A call as a client has sent it.
 #[derive(Debug)]
@@ -20,7 +22,32 @@ pub struct NewCall {
     pub is_end_user: bool,
     /// The caller says that a handler has made the call.
     pub is_nested: bool,
+    pub options: CallOptions,
     pub body: Body,
+}
+
+/// Steers a call that is not a broadcast.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CallOptions {
+    pub routing_key: Option<RoutingKey>,
+    pub max_wait_ms: Option<NonZeroU32>,
+}
+
+/// The hash of a routing key. Keys that collide only prefer the same worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoutingKey(NonZeroU32);
+
+impl RoutingKey {
+    /// The limit on the key itself.
+    pub(crate) const BYTES_MAX: usize = 255;
+
+    pub fn new(key: &[u8]) -> RoutingKey {
+        RoutingKey(NonZeroU32::new(xxh3_64(key) as u32).unwrap_or(NonZeroU32::MIN))
+    }
+
+    pub(crate) fn to_bytes(self) -> [u8; 4] {
+        self.0.get().to_le_bytes()
+    }
 }
 
 /// A request that has one outcome. It does not change on its way, so all who hold it share one copy.
@@ -35,6 +62,10 @@ pub struct Call {
     /// On this broker's clock. Brokers send each other the time that is left.
     #[serde(skip)]
     pub deadline: MonoTime,
+    /// The part of the timeout in which the call may run but not wait, or 0 without `maxWaitMs`.
+    /// Unlike a time, it is the same on every broker.
+    pub reserved_ms: u32,
+    pub routing_key: Option<RoutingKey>,
     /// The subject of the caller's token.
     pub subject: Option<Arc<str>>,
     /// The token has the role `end-user`, so the subject gets only a share of the workers.
@@ -47,6 +78,23 @@ impl Call {
     #[inline]
     pub(crate) fn end_user(&self) -> Option<&Arc<str>> {
         self.subject.as_ref().filter(|_| self.is_end_user)
+    }
+
+    /// The earlier of the deadline and the end of `maxWaitMs`.
+    #[inline]
+    pub(crate) fn start_by(&self) -> MonoTime {
+        MonoTime::from_us(self.deadline.as_us().saturating_sub(1_000 * u64::from(self.reserved_ms)))
+    }
+
+    /// Whether `maxWaitMs` has ended at this time.
+    #[inline]
+    pub(crate) fn exceeds_max_wait(&self, at: MonoTime) -> bool {
+        self.reserved_ms > 0 && self.start_by() <= at
+    }
+
+    /// The error for a call that could not start in time.
+    pub(crate) fn overloaded(&self) -> RequestError {
+        RequestError::ServiceOverloaded { queue: Arc::clone(&self.queue.name) }
     }
 
     /// The time until the deadline, rounded up so that a worker never gives up before the caller.

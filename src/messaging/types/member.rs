@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::QueueAddress;
 
@@ -28,6 +29,17 @@ impl MemberId {
 
     pub(crate) fn successor(self) -> MemberId {
         MemberId(self.0.saturating_add(1))
+    }
+}
+
+/// Identifies a worker across its sessions, for routing keys. It is the hash of the `instance` in
+/// `serve`, or else the member's id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Instance(pub u64);
+
+impl Instance {
+    pub fn new(name: &str) -> Instance {
+        Instance(xxh3_64(name.as_bytes()))
     }
 }
 

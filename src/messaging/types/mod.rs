@@ -9,13 +9,17 @@ mod topic;
 mod user_failures;
 
 pub use address::{LinkId, QueueAddress, ShardRoute};
-pub use call::{Body, Call, CallId, CallKind, CallOrigin, CallerEvent, NewCall, Outcome};
+pub use call::{
+    Body, Call, CallId, CallKind, CallOptions, CallOrigin, CallerEvent, NewCall, Outcome,
+    RoutingKey,
+};
 pub use member::{
-    ListMembers, Member, MemberChange, MemberId, MemberKind, MemberPage, MemberRange,
+    Instance, ListMembers, Member, MemberChange, MemberId, MemberKind, MemberPage, MemberRange,
 };
 pub use request::{Publish, QueueOperation, QueueRequest};
 pub use service_report::{
-    CallError, OTHER_SERVICES, RecentCalls, ServiceLoad, ServiceReport, WorkerReport, WorkerTotals,
+    CallError, CallerName, OTHER_SERVICES, RecentCalls, RunningCall, ServiceLoad, ServiceReport,
+    WorkerReport, WorkerTotals,
 };
 pub use topic::{Destination, LogAddress, LogKind, Publication, Stream, TopicMessages};
 pub use user_failures::UserFailures;

@@ -1,6 +1,9 @@
 //! What a queue's home shard tells the monitoring about its service, about once per second.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 use super::{Member, UserFailures};
 use queen_metrics::{CallOutcome, CallStats, CallTally};
@@ -16,6 +19,8 @@ pub struct ServiceReport {
     pub calls: RecentCalls,
     /// `None` if the queue does not exist.
     pub state: Option<(ServiceLoad, Vec<WorkerReport>)>,
+    /// At most 20, oldest first.
+    pub oldest_calls: Vec<RunningCall>,
     /// Whether the service's latest queue was declared. It may have been deleted since.
     pub is_declared: bool,
 }
@@ -65,6 +70,28 @@ pub struct WorkerReport {
     pub is_avoided: bool,
     pub running: u32,
     pub totals: WorkerTotals,
+}
+
+/// A call that has a slot.
+#[derive(Debug)]
+pub struct RunningCall {
+    /// The time since its arrival at the service.
+    pub age: Duration,
+    pub worker: Arc<Member>,
+    /// `None` for a new call, and empty until the caller's shard has responded.
+    pub caller: Option<Arc<OnceLock<CallerName>>>,
+    /// The parts that its worker has sent, if it is a stream.
+    pub parts: Option<u32>,
+    /// It has been cancelled or has timed out, but its handler has not ended.
+    pub is_cancelled: bool,
+}
+
+/// Describes a caller to operators.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CallerName {
+    /// The client of a session, like [`Member::client`], or `None` for an HTTP request.
+    pub client: Option<Box<str>>,
+    pub subject: Option<Arc<str>>,
 }
 
 /// Running totals since a worker has registered.

@@ -157,6 +157,9 @@ function Latency({ service }) {
     { name: "Handler", meaning: "From then until the handler ends", values: service.handlerMs },
     { name: "Total", meaning: "Both, for calls whose handler has ended", values: service.durationMs },
   ];
+  if (service.firstPartMs) {
+    rows.push({ name: "First part", meaning: "Until a stream's first part", values: service.firstPartMs });
+  }
   const percentiles = ["p50", "p90", "p99"];
   const columns = {
     Time: (row) => html`${row.name}<small class="muted block">${row.meaning}</small>`,
@@ -165,13 +168,34 @@ function Latency({ service }) {
   return html`<${Table} rows=${rows} columns=${columns} numeric=${percentiles} />`;
 }
 
+/** `client` is an address, or a name with the address in parentheses. */
+function clientLink(client) {
+  const address = client.match(/\(([^()]*)\)$/)?.[1] ?? client;
+  return html`<span><a class="name" title=${client} href=${url`#/connections/${address}`}>${client}</a></span>`;
+}
+
+function OldestCalls({ service }) {
+  const rows = service.oldestCalls;
+  if (!rows?.length) return null;
+  const columns = {
+    Worker: (row) => (row.workerClient ? clientLink(row.workerClient) : row.worker),
+    Caller: (row) => (row.caller && row.caller !== "HTTP" ? clientLink(row.caller) : row.caller),
+    ...(rows.some((row) => row.subject) && { Subject: "subject" }),
+    State: (row) => (row.cancelled ? html`<span class="warning">Cancelled</span>` : "Running"),
+    "Parts sent": "parts",
+    Age: (row) => duration(row.ageMs),
+  };
+  return html`<section class="stack">
+    <h2>Oldest running calls</h2>
+    <${Table} rows=${rows} columns=${columns} numeric=${["Parts sent", "Age"]} />
+  </section>`;
+}
+
 function Workers({ service }) {
   const [shown, setShown] = useState(WORKER_ROWS);
   const rows = service.workerList;
   const means = rows.flatMap((row) => row.handlerMeanMs ?? []).sort((a, b) => a - b);
   const slowMs = SLOW_WORKER_FACTOR * means[(means.length - 1) >> 1] + SLOW_WORKER_MARGIN_MS;
-  // `client` is an address, or a name with the address in parentheses.
-  const address = (client) => client.match(/\(([^()]*)\)$/)?.[1] ?? client;
   const numbers = {
     "Calls/s": (row) => number(row.callsPerSecond),
     Success: success,
@@ -182,10 +206,7 @@ function Workers({ service }) {
     "Slots in use": slotUsage,
   };
   const columns = {
-    Worker: (row) =>
-      row.client
-        ? html`<span><a class="name" title=${row.client} href=${url`#/connections/${address(row.client)}`}>${row.client}</a></span>`
-        : row.id,
+    Worker: (row) => (row.client ? clientLink(row.client) : row.id),
     ...(rows.some(workerState) && { State: workerState }),
     ...(rows.some((row) => row.label != null) && {
       Label: (row) => (row.label == null ? null : html`<${Payload} value=${row.label} />`),
@@ -230,5 +251,6 @@ export function Service({ name }) {
       </section>
       <section class="stack"><h2>Latency</h2><${Latency} service=${service} /></section>
     </div>
+    <${OldestCalls} service=${service} />
     <section class="stack"><h2>History</h2><${CallCharts} data=${data} charts=${SERVICE_CHARTS} /></section>`;
 }

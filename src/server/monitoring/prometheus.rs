@@ -348,6 +348,13 @@ fn services(out: &mut Exposition, series: &ServiceSeries, naming: QueueLabels) {
             );
         }
     }
+    let family = out.counter("queen_service_keyed_calls", "Calls by the choice of their key");
+    for (labels, service) in &services {
+        let choices = service.calls.choices;
+        for (choice, count) in [("first", choices.first), ("other", choices.other)] {
+            family.add([labels.clone(), vec![("choice", choice.to_owned())]].concat(), count);
+        }
+    }
     let family = out.gauge("queen_service_problems", "Services in the attention list");
     for (labels, service) in &services {
         for (kind, severity, count) in service.problems() {
@@ -364,6 +371,8 @@ fn services(out: &mut Exposition, series: &ServiceSeries, naming: QueueLabels) {
     fill(family, |service| service.calls.wait.distribution().into());
     let family = out.histogram("queen_service_handler_seconds", "Time until its handler ends");
     fill(family, |service| service.calls.handler.distribution().into());
+    let family = out.histogram("queen_service_first_part_seconds", "Time to a stream's first part");
+    fill(family, |service| service.calls.first_part.distribution().into());
     fill(out.gauge("queen_service_workers", "Workers on sessions"), |it| it.load.workers.into());
     fill(out.gauge("queen_service_slots", "Slots of those workers"), |it| it.load.slots.into());
     fill(out.gauge("queen_service_avoided_workers", "Workers avoided after failures"), |it| {

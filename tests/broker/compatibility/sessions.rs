@@ -20,6 +20,7 @@ const REQUESTS: &[&str] = &[
     r#"{"op":"ping","id":1}"#,
     r#"{"op":"serve","id":1,"queue":"q","slots":2}"#,
     r#"{"op":"serve","id":1,"queue":"q","slots":2,"busy":1,"broadcast":"b","resumed":true,"label":{}}"#,
+    r#"{"op":"serve","id":1,"queue":"q","slots":2,"instance":"i"}"#,
     r#"{"op":"unserve","id":1,"member":2}"#,
     r#"{"op":"subscribe","id":1,"queue":"q","credit":2,"label":{}}"#,
     r#"{"op":"watch","id":1,"queue":"q","credit":2}"#,

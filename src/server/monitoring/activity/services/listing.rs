@@ -16,8 +16,10 @@ use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, Request};
 use queen_auth::{Access, Action, Class};
-use queen_messaging::types::{WorkerReport, WorkerTotals};
-use queen_metrics::{CallOutcome, CallStats, CallTally, Interval, Percentiles, per_second};
+use queen_messaging::types::{RunningCall, WorkerReport, WorkerTotals};
+use queen_metrics::{
+    CallOutcome, CallStats, CallTally, Interval, KeyChoices, Percentiles, per_second,
+};
 use queen_types::QueueClass;
 use queen_types::limits::NESTING_MAX;
 
@@ -42,7 +44,7 @@ pub(in crate::monitoring::activity) struct Selection {
     sort: Option<Sort>,
     /// Only names that contain this, ignoring case.
     search: Option<String>,
-    /// Only this service, with its workers.
+    /// Only this service, with its workers and its oldest running calls.
     service: Option<String>,
     /// Adds the history of `service`, or else of all services unless the token has a scope.
     interval: Option<Interval>,
@@ -53,9 +55,10 @@ pub(in crate::monitoring::activity) struct Selection {
     offset: Option<u32>,
     #[serde(skip)]
     paging: Paging,
-    /// The token may read the error messages of `service`, which can contain any of its data.
+    /// The token may see the callers of `service`, and its error messages, which can contain any of
+    /// its data.
     #[serde(skip)]
-    shows_messages: bool,
+    shows_details: bool,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -117,10 +120,15 @@ struct ServiceRow {
     /// These totals restart when the queue moves to another broker.
     #[schemars(with = "BTreeMap<String, u64>")]
     outcomes: BTreeMap<CallOutcome, u64>,
+    /// Totals, like `outcomes`.
+    #[serde(default)]
+    keyed_calls: KeyChoices,
     wait_ms: Option<Percentiles>,
     handler_ms: Option<Percentiles>,
     /// The waiting and handler time of the calls whose handler has ended.
     duration_ms: Option<Percentiles>,
+    /// From the arrival of a stream until its first part.
+    first_part_ms: Option<Percentiles>,
     last_error: Option<LastError>,
     /// Only with the parameter `service`, and for an admin that may `manage` its queue.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -129,6 +137,30 @@ struct ServiceRow {
     /// cancellations and handler time.
     #[serde(skip_serializing_if = "Option::is_none")]
     worker_list: Option<Vec<WorkerRow>>,
+    /// Only with the parameter `service`. The 20 oldest running calls, oldest first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    oldest_calls: Option<Vec<CallRow>>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "RunningCall")]
+struct CallRow {
+    /// The time since its arrival at the service, when it was sampled.
+    age_ms: u64,
+    /// The `id` of its worker.
+    worker: String,
+    /// The name and address of the worker's client.
+    worker_client: Option<String>,
+    /// The name and address of the caller's client, or `HTTP`. Only for an admin that may `manage`
+    /// the queue, and once the call is half a second old.
+    caller: Option<String>,
+    /// The subject of the caller's token, likewise.
+    subject: Option<String>,
+    /// The parts that the worker has sent, if the call is a stream.
+    parts: Option<u32>,
+    /// It has been cancelled or has timed out, but its handler has not ended.
+    cancelled: bool,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -172,7 +204,7 @@ pub(crate) fn decode(request: &Request<'_>) -> Result<ActivityRequest, ApiError>
     let mut selection: Selection = request.query()?;
     selection.search = selection.search.map(|text| text.to_lowercase());
     selection.paging = Paging::new(selection.offset, selection.limit)?;
-    selection.shows_messages = selection.service.as_ref().is_some_and(|name| {
+    selection.shows_details = selection.service.as_ref().is_some_and(|name| {
         request.principal.level() == Access::Admin
             && request.principal.permit(Class::Ephemeral, Action::Manage, name).is_ok()
     });
@@ -220,9 +252,11 @@ impl ServiceRow {
             rates: CallRates::new(recent.outcomes.tally(), period_us),
             outcomes_per_second: rates.collect(),
             outcomes: service.totals.iter().collect(),
+            keyed_calls: service.choices,
             wait_ms: recent.wait.percentiles(),
             handler_ms: recent.handler.percentiles(),
             duration_ms: recent.duration.percentiles(),
+            first_part_ms: recent.first_part.percentiles(),
             last_error: service.last_error.as_ref().map(|error| LastError {
                 outcome: error.outcome,
                 code: match (&error.code, error.outcome) {
@@ -234,6 +268,22 @@ impl ServiceRow {
             }),
             last_handler_error: None,
             worker_list: None,
+            oldest_calls: None,
+        }
+    }
+}
+
+impl CallRow {
+    fn new(call: &RunningCall, shows_caller: bool) -> CallRow {
+        let caller = call.caller.as_ref().and_then(|name| name.get()).filter(|_| shows_caller);
+        CallRow {
+            age_ms: call.age.as_millis() as u64,
+            worker: call.worker.id.to_string(),
+            worker_client: call.worker.client.as_deref().map(str::to_owned),
+            caller: caller.map(|name| name.client.as_deref().unwrap_or("HTTP").to_owned()),
+            subject: caller.and_then(|name| name.subject.as_deref()).map(str::to_owned),
+            parts: call.parts,
+            cancelled: call.is_cancelled,
         }
     }
 }
@@ -326,8 +376,11 @@ pub(in crate::monitoring::activity) fn part(
         totals.add(CallRates::new(recent.outcomes.tally(), period_us));
         if selection.matches(name) {
             let worker_list = selection.service.as_ref().map(|_| worker_rows(service, period_us));
-            let error = service.last_handler_error.as_ref().filter(|_| selection.shows_messages);
+            let error = service.last_handler_error.as_ref().filter(|_| selection.shows_details);
+            let calls = service.oldest_calls.iter();
+            let calls = calls.map(|call| CallRow::new(call, selection.shows_details));
             services.push(ServiceRow {
+                oldest_calls: selection.service.as_ref().map(|_| calls.collect()),
                 last_handler_error: error.map(|(message, at)| LastHandlerError {
                     message: message.to_string(),
                     timestamp: Timestamp(at.to_unix_us()),

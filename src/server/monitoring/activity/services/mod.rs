@@ -193,6 +193,7 @@ mod tests {
             name: name.into(),
             calls,
             state,
+            oldest_calls: Vec::new(),
             is_declared: false,
         }
     }

@@ -1,0 +1,46 @@
+//! Applies the [`KeyRanking`](crate::calls::key_ranking) and each worker's
+//! [`KeyFailures`](crate::calls::key_failures) for the service, when a call has a routing key.
+
+use super::{Job, Service, Worker};
+use crate::calls::key_failures::Source;
+use crate::calls::key_ranking::Choice;
+use crate::types::{Call, RoutingKey};
+use queen_types::MonoTime;
+
+impl Job {
+    /// `None` without a routing key.
+    #[inline]
+    pub(super) fn source(&self) -> Option<Source> {
+        Some(Source::new(self.routing_key?, self.end_user.as_ref()))
+    }
+}
+
+impl Worker {
+    pub(super) fn record_key_failure(&mut self, now: MonoTime, job: &Job) {
+        if let Some(source) = job.source() {
+            self.key_failures.on_failure(now, source, self.errors.last_reply_at);
+        }
+    }
+}
+
+impl Service {
+    /// Like [`Pool::take_worker`](crate::calls::pool::Pool::take_worker) for the ordinary workers.
+    #[inline(never)]
+    pub(super) fn take_preferred(
+        &mut self,
+        now: MonoTime,
+        key: RoutingKey,
+        call: &Call,
+    ) -> Option<usize> {
+        let least_busy = self.pools.ordinary.least_busy()?;
+        let source = Source::new(key, call.end_user());
+        let Choice { candidate, is_first } = self.ranking.choose(key, least_busy, |index| {
+            let worker @ Worker { key_failures, errors, .. } = &self.workers[index];
+            let is_excluded = key_failures.excludes(now, source, errors.last_reply_at);
+            worker.candidate(index).filter(|_| !is_excluded)
+        });
+        self.pools.ordinary.update(Some(candidate), None);
+        self.calls.stats.choices.add(is_first);
+        Some(candidate.worker)
+    }
+}

@@ -1,6 +1,7 @@
 //! The `/api/v1/activity` routes: queues with their rates, and what needs attention.
 
 mod attention;
+mod calls;
 mod connections;
 mod end_users;
 mod queues;

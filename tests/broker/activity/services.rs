@@ -11,7 +11,7 @@ use crate::support::{Client, Database, Session, eventually};
 use crate::tenant::{Tenant, has_fields, start, start_cluster};
 
 /// Returns a session on each of the two brokers.
-fn sessions(tenant: &Tenant) -> [Session; 2] {
+pub(super) fn sessions(tenant: &Tenant) -> [Session; 2] {
     [0, 1].map(|it| {
         Session::connect(Client::connect(tenant.brokers[it]), json!({"tenant": tenant.id}))
     })
@@ -23,7 +23,7 @@ fn error(call: &Frame, code: &str) -> Frame {
 
 /// Waits until the row of a service has the `expected` fields.
 #[track_caller]
-fn row(tenant: &Tenant, service: &str, expected: Value) -> Value {
+pub(super) fn row(tenant: &Tenant, service: &str, expected: Value) -> Value {
     let target = format!("services?service={service}&interval=hour");
     poll(tenant, &target, |list| has_fields(&list["services"][0], &expected))
 }

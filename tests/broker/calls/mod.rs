@@ -9,6 +9,7 @@ mod limits;
 mod memory;
 mod payloads;
 mod queues;
+mod steering;
 mod streams;
 mod worker_log;
 mod workers;

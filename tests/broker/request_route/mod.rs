@@ -5,6 +5,7 @@ mod ending;
 mod envelopes;
 mod refusals;
 mod rejections;
+mod tracing;
 
 use serde_json::{Value, json};
 

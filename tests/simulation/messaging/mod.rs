@@ -1,7 +1,7 @@
 //! Calls and topics on several brokers with several shards each.
 //!
 //! `cluster` delivers the messages in a random order, moves queues and breaks links. `calls` runs
-//! random clients on it and checks what they observe, and `scenarios`, `workloads` and `broadcasts` have fixed cases. `topics`
+//! random clients on it and checks what they observe, and `scenarios`, `steering`, `workloads` and `broadcasts` have fixed cases. `topics`
 //! does both with the clients of `audience`. `observers` compares runs with and without them. `sessions` sends encoded frames through sessions.
 
 mod audience;
@@ -13,6 +13,7 @@ mod observers;
 mod refusals;
 mod scenarios;
 mod sessions;
+mod steering;
 mod topics;
 mod workloads;
 

@@ -24,6 +24,7 @@ pub const WAIT: u8 = 2;
 pub const BROADCAST: u8 = 4;
 pub const PART: u8 = 8;
 pub const TTL: u8 = 16;
+pub const OPTIONS: u8 = 64;
 
 pub const HEADER_BYTES: usize = 24;
 
@@ -37,6 +38,8 @@ pub struct Frame {
     pub id: u32,
     pub member: u32,
     pub value: u32,
+    /// The start of the name, with the flag [`OPTIONS`].
+    pub options: Vec<u8>,
     pub name: String,
     pub headers: Vec<u8>,
     pub payload: Vec<u8>,
@@ -79,6 +82,14 @@ impl Frame {
         Frame { value, ..self }
     }
 
+    /// An empty key or a limit of 0 stands for none.
+    pub fn with_options(self, routing_key: &str, max_wait_ms: u32) -> Frame {
+        let key_bytes = u8::try_from(routing_key.len()).expect("a short key");
+        let options =
+            [&max_wait_ms.to_le_bytes()[..], &[key_bytes], routing_key.as_bytes()].concat();
+        Frame { options, ..self }.with_flags(OPTIONS)
+    }
+
     pub fn with_headers(self, headers: impl Into<Vec<u8>>) -> Frame {
         Frame { headers: headers.into(), ..self }
     }
@@ -107,11 +118,12 @@ impl Frame {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let Frame { kind, flags, id, member, value, name, headers, payload } = self;
+        let Frame { kind, flags, id, member, value, options, name, headers, payload } = self;
+        let name = [&options[..], name.as_bytes()].concat();
         let [name_low, name_high] = u16::try_from(name.len()).expect("a short name").to_le_bytes();
         let start = u32::from_le_bytes([*kind, *flags, name_low, name_high]);
         let words = [start, *id, *member, *value, headers.len() as u32, payload.len() as u32];
-        [words.map(u32::to_le_bytes).as_flattened(), name.as_bytes(), headers, payload].concat()
+        [words.map(u32::to_le_bytes).as_flattened(), &name, headers, payload].concat()
     }
 
     pub(super) fn decode_all(mut bytes: &[u8]) -> Vec<Frame> {
@@ -124,7 +136,8 @@ impl Frame {
             let name = String::from_utf8(take(start >> 16).to_vec()).expect("a UTF-8 name");
             let [headers, payload] =
                 [headers_bytes, payload_bytes].map(|count| take(count).to_vec());
-            frames.push(Frame { kind, flags, id, member, value, name, headers, payload });
+            let options = Vec::new();
+            frames.push(Frame { kind, flags, id, member, value, options, name, headers, payload });
         }
         frames
     }
@@ -133,9 +146,9 @@ impl Frame {
 /// Shows only the start of each field.
 impl fmt::Debug for Frame {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Frame { kind, flags, id, member, value, name, headers, payload } = self;
+        let Frame { kind, flags, id, member, value, options, name, headers, payload } = self;
         write!(f, "<type {kind}, flags {flags}, id {id}, member {member}, value {value}")?;
-        for field in [name.as_bytes(), headers, payload] {
+        for field in [&[&options[..], name.as_bytes()].concat(), headers, payload] {
             write!(f, ", {:?}", String::from_utf8_lossy(&field[..field.len().min(200)]))?;
         }
         write!(f, ">")

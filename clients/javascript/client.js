@@ -13,7 +13,7 @@ import { platform } from "./platform.js";
 import { Service, isInHandlerOf } from "./service.js";
 import { ephemeralQueues, keyValueStore } from "./stores.js";
 import { StreamRequest } from "./streams.js";
-import { Job, commit, encodePush, encodeTimer, pushOptions, timerOptions } from "./transactions.js";
+import { commit, encodePush, encodeTimer, pushOptions, timerOptions, writesOf } from "./transactions.js";
 import { DurableWorker, EphemeralWorker } from "./workers.js";
 
 export { ApplicationError, GapError, PermanentError, QueenError } from "./errors.js";
@@ -190,10 +190,8 @@ export class Client {
   }
 
   async commit(transaction, options = {}) {
-    checkOptions(options, CALL_OPTIONS);
-    if (transaction instanceof Job) throw new TypeError("a job is committed when its handler returns");
-    if (!transaction.writes.length) return true;
-    return commit(this.#http, transaction.writes, [], options);
+    const writes = writesOf(transaction, options);
+    return writes.length ? commit(this.#http, writes, [], options) : true;
   }
 
   work(queue, handler, options) {

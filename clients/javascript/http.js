@@ -117,7 +117,7 @@ export class Http {
    * - `shouldRetry(error)`: replaces the timeout and the rules for repeating the request.
    * - `limit`: replaces the client's `RequestLimit`.
    * - `history`: an object whose `unknown` is set to the error of an attempt that may have run.
-   * - `read`: the key of a `kv.get`, which is added to its error so that a worker can wait for it.
+   * - `read`: the operation of a KV read, which is added to its error so that a worker can wait for it.
    */
   async send(method, path, { body = null, query, signal, acceptsText, ...options }) {
     const waitMs = clampMs(options.waitMs);
@@ -136,8 +136,13 @@ export class Http {
       attemptMs,
     };
     const response = this.#repeat(request, options);
-    if (method !== "GET") this.#writes.add(response);
-    return response.finally(() => this.#writes.delete(response));
+    return method === "GET" ? response : this.finishBeforeClose(response);
+  }
+
+  /** Makes `close` wait for `promise`, and returns its outcome. */
+  finishBeforeClose(promise) {
+    this.#writes.add(promise);
+    return promise.finally(() => this.#writes.delete(promise));
   }
 
   async close(timeoutMs) {

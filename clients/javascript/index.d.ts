@@ -163,6 +163,10 @@ export interface PushOptions {
 export type TimerOptions = Omit<PushOptions, "key"> & { key: string; delayMs: number };
 /** Rounded up to whole seconds. With `Infinity`, the key never expires. */
 export type Lifetime = { ttlMs: number | null };
+/** `version` is from `getWithVersion` or `list`. With 0, the key must not exist. */
+export type VersionOptions = Lifetime & { version: number };
+/** `delta` defaults to 1. A counter starts at 0, and `ttlMs` applies only then. */
+export type IncrOptions = Lifetime & { delta?: number; min?: number; max?: number };
 /** An object in the broker's spelling. See docs/reference/api-reference.md. */
 export type Fields = Record<string, unknown>;
 export type PushResult = Fields & { status: "queued" | "duplicate" | "buffered"; transaction_id: string };
@@ -196,10 +200,14 @@ export class Transaction {
   put(namespace: string, key: string, value: unknown, options: Lifetime): void;
   /** If the key exists, the other writes are still committed. */
   putIfAbsent(namespace: string, key: string, value: unknown, options: Lifetime): void;
+  /** If the key has another version, the commit fails with `kv_precondition`. */
+  putIfVersion(namespace: string, key: string, value: unknown, options: VersionOptions): void;
+  /** If the sum is beyond `min` or `max`, the commit fails with `kv_precondition`. */
+  incr(namespace: string, key: string, options: IncrOptions): void;
   delete(namespace: string, key: string): void;
   /** Sets a marker. If it exists already, nothing is written, and a job is only acked. */
   once(namespace: string, key: string, options: Lifetime): void;
-  /** Adds any other KV operation, such as `incr`. */
+  /** Adds any other KV operation, such as `check`. */
   kv(operation: Fields): void;
   schedule(queue: string, payload: unknown, options: TimerOptions): void;
   cancelTimer(queue: string, key: string): void;
@@ -222,12 +230,66 @@ export interface EphemeralJob<T = unknown> {
 export interface Job<T = unknown> extends EphemeralJob<T>, Transaction {}
 export const Job: new <T>(payload: T, fields?: Partial<Omit<EphemeralJob, "payload">>) => Job<T>;
 
+export interface LockOptions {
+  /** The lock expires this long after its last renewal. Rounded up to whole seconds. Default: 30000. */
+  ttlMs?: number;
+  /** How long to wait for the lock, before failing with `lock_held`. Default: 0. */
+  waitMs?: number;
+  /** The number of holders. All must use the same. Default: 1. */
+  limit?: number;
+  /** For each request. Default: 10000. */
+  timeoutMs?: number;
+  /** Ends the wait for the lock. It has no effect once the callback has started. */
+  signal?: AbortSignal;
+}
+
+export interface Lock {
+  /** A fencing token for other systems. It is higher for each later holder of the slot. */
+  readonly token: number;
+  /** Which of the `limit` slots this is, from 0. */
+  readonly slot: number;
+  /** Whether the lock may have passed to another holder. It is current even if the event loop was blocked. */
+  readonly lost: boolean;
+  /** Aborted with `lock_lost` when the lock is lost. */
+  readonly signal: AbortSignal;
+  /** Like `Client.commit`, but applies nothing and fails with `lock_lost` unless the lock is still held. */
+  commit(transaction: Transaction, options?: CallOptions): Promise<boolean>;
+}
+
+export type Entry<T = unknown> = { key: string; value: T; version: number };
+export type ListOptions = CallOptions & { after?: string; pageSize?: number };
+
+/** A write whose response is lost is not sent again, and fails with `outcome_unknown`. */
 export interface KeyValueStore {
   get<T = unknown>(namespace: string, key: string, options?: CallOptions): Promise<T | undefined>;
+  /** A key that does not exist has the version 0. */
+  getWithVersion<T = unknown>(
+    namespace: string,
+    key: string,
+    options?: CallOptions,
+  ): Promise<{ value: T | undefined; version: number }>;
+  /**
+   * Yields the keys that start with `prefix` and follow `after`, in byte order. The prefix must not be empty.
+   * It reads up to `pageSize` (default: 100, at most 1,000) at a time, each page within `timeoutMs`.
+   * The pages are not one snapshot, but a key that exists throughout is yielded exactly once.
+   */
+  list<T = unknown>(namespace: string, prefix: string, options?: ListOptions): AsyncIterableIterator<Entry<T>>;
   put(namespace: string, key: string, value: unknown, options: Lifetime & CallOptions): Promise<void>;
   /** Like `delete`, returns whether it has changed the key. */
   putIfAbsent(namespace: string, key: string, value: unknown, options: Lifetime & CallOptions): Promise<boolean>;
+  /** Stores the value only if the key still has `version`. Returns whether it has. */
+  putIfVersion(namespace: string, key: string, value: unknown, options: VersionOptions & CallOptions): Promise<boolean>;
+  /**
+   * Adds to a counter and returns the sum, or changes nothing and returns `undefined` if that is
+   * beyond `min` or `max`. Fails with `kv_precondition` if the value is no number.
+   */
+  incr(namespace: string, key: string, options: IncrOptions & CallOptions): Promise<number | undefined>;
   delete(namespace: string, key: string, options?: CallOptions): Promise<boolean>;
+  /**
+   * Acquires a lock, keeps renewing it while `callback` runs, releases it, and returns the callback's
+   * result. Fails with `lock_lost` instead if the lock may have expired by then. It is not reentrant.
+   */
+  lock<T>(name: string, callback: (lock: Lock) => T | Promise<T>, options?: LockOptions): Promise<T>;
 }
 
 export interface EphemeralQueues {
@@ -253,6 +315,8 @@ export type ErrorCode =
   | "gap"
   | "handler_error"
   | "invalid_reply"
+  | "lock_held"
+  | "lock_lost"
   | "outcome_unknown"
   | "timeout"
   | "unavailable"

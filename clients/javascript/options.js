@@ -7,6 +7,10 @@ export const FUNCTION = ofType("function");
 export const OBJECT = { ...ofType("object"), expected: "an object" };
 export const DURATION = { expected: "a number", accepts: (ms) => typeof ms === "number" && !Number.isNaN(ms) };
 export const COUNT = { expected: "a positive integer", accepts: (n) => Number.isSafeInteger(n) && n > 0 };
+export const NUMBER = {
+  expected: "a number within the safe integers",
+  accepts: (n) => typeof n === "number" && Math.abs(n) <= Number.MAX_SAFE_INTEGER,
+};
 export const CALL_OPTIONS = { timeoutMs: DURATION, signal: OBJECT };
 
 export function check(name, value, { expected, accepts }) {

@@ -1,28 +1,67 @@
 // The operations of `client.kv` and `client.ephemeral`.
 
 import { ephemeralAck } from "./acks.js";
+import { QueenError } from "./errors.js";
 import { checkNames, segment } from "./http.js";
-import { BOOLEAN, COUNT, DURATION, STRING } from "./options.js";
+import { LockHolder } from "./locks.js";
+import { BOOLEAN, CALL_OPTIONS, COUNT, DURATION, FUNCTION, STRING, check, checkOptions } from "./options.js";
 import { checkReceived } from "./payloads.js";
-import { encodeKv, encodeTtl, keyOptions } from "./transactions.js";
+import { encodeKv, encodeTtl, incrOptions, keyOptions, versionOptions } from "./transactions.js";
 
 const POP_OPTIONS = { group: STRING, partition: STRING, batch: COUNT, autoAck: BOOLEAN, waitMs: DURATION };
+const LIST_OPTIONS = { ...CALL_OPTIONS, after: STRING, pageSize: COUNT };
+const LOCK_OPTIONS = { ...CALL_OPTIONS, ttlMs: DURATION, waitMs: DURATION, limit: COUNT };
+const INCR_FAILURES = { type: "its value is not a number", limit: "JavaScript cannot represent the sum" };
 
 export function keyValueStore(http) {
-  async function run(operation, options, request) {
-    checkNames({ namespace: operation.ns, key: operation.key });
-    return (await http.call("POST", "/api/v1/kv", { body: [operation], ...request }, options)).results[0];
+  const send = async (operation, options, request) =>
+    (await http.call("POST", "/api/v1/kv", { body: [operation], ...request }, options)).results[0];
+  const read = (operation, options) => send(operation, options, { canResend: true, read: operation });
+  async function write(fields, checkFields, { timeoutMs, signal, ...options } = {}) {
+    checkNames({ namespace: fields.namespace, key: fields.key });
+    return send(encodeKv({ ...fields, ...checkFields(options) }), { timeoutMs, signal });
   }
-  const put = async (op, namespace, key, value, { ttlMs, ...options } = {}) =>
-    run(encodeKv({ op, namespace, key, value, ...keyOptions({ ttlMs }) }), options);
+  async function getWithVersion(namespace, key, options) {
+    checkNames({ namespace, key });
+    const { found, value, version } = await read({ op: "get", ns: namespace, key }, options);
+    return found ? { value: checkReceived(value), version } : { value: undefined, version: 0 };
+  }
+  const put = (op, checkFields) => async (namespace, key, value, options) =>
+    (await write({ op, namespace, key, value }, checkFields, options)).applied;
   return {
-    async get(ns, key, options) {
-      const { found, value } = await run({ op: "get", ns, key }, options, { canResend: true, read: { ns, key } });
-      return found ? checkReceived(value) : undefined;
+    getWithVersion,
+    get: async (...args) => (await getWithVersion(...args)).value,
+    put: (...args) => put("put", keyOptions)(...args).then(() => {}),
+    putIfAbsent: put("putIfAbsent", keyOptions),
+    putIfVersion: put("putIfVersion", versionOptions),
+    async incr(namespace, key, options) {
+      // The broker must refuse an unsafe sum, because an error here would hide that it was stored.
+      const fields = { op: "incr", namespace, key, min: Number.MIN_SAFE_INTEGER, max: Number.MAX_SAFE_INTEGER };
+      const { applied, value, reason } = await write(fields, incrOptions, options);
+      if (applied) return value;
+      if (reason === "limit" && (options.min ?? options.max ?? null) !== null) return undefined;
+      throw new QueenError("kv_precondition", `cannot add to "${key}": ${INCR_FAILURES[reason]}`);
     },
-    put: (...args) => put("put", ...args).then(() => {}),
-    putIfAbsent: async (...args) => (await put("putIfAbsent", ...args)).applied,
-    delete: async (ns, key, options) => (await run({ op: "delete", ns, key }, options)).applied,
+    async delete(namespace, key, options) {
+      checkNames({ namespace, key });
+      return (await send({ op: "delete", ns: namespace, key }, options)).applied;
+    },
+    async *list(namespace, prefix, options = {}) {
+      checkNames({ namespace, prefix });
+      checkOptions(options, LIST_OPTIONS);
+      let { after, pageSize: limit, ...callOptions } = options;
+      do {
+        const page = await read({ op: "getPrefix", ns: namespace, prefix, after, limit }, callOptions);
+        for (const { key, value, version } of page.rows) yield { key, value: checkReceived(value), version };
+        after = page.nextAfter;
+      } while (after !== null);
+    },
+    async lock(name, callback, options = {}) {
+      checkNames({ name });
+      check("the callback", callback, FUNCTION);
+      checkOptions(options, LOCK_OPTIONS);
+      return new LockHolder(http, name, options).run(callback, options.signal);
+    },
   };
 }
 

@@ -3,12 +3,14 @@
 import { brand } from "./brands.js";
 import { QueenError } from "./errors.js";
 import { checkNames } from "./http.js";
-import { DURATION, STRING, checkOptions } from "./options.js";
+import { CALL_OPTIONS, DURATION, NUMBER, STRING, check, checkOptions } from "./options.js";
 import { toJson } from "./payloads.js";
 import { randomId } from "./platform.js";
 
 const PUSH_OPTIONS = { partition: STRING, key: STRING, ttlMs: DURATION };
 const TIMER_OPTIONS = { ...PUSH_OPTIONS, delayMs: DURATION };
+const INCR_OPTIONS = { delta: NUMBER, min: NUMBER, max: NUMBER };
+const VERSION = { expected: "an integer that is 0 or more", accepts: (n) => Number.isSafeInteger(n) && n >= 0 };
 const KV_WRITES = ["put", "putIfAbsent", "delete", "incr"];
 // With this many, a job rarely waits for a failing one. A partition for each job would slow every failover.
 const HASHED_PARTITIONS = 16_384;
@@ -18,15 +20,22 @@ const utf8 = new TextEncoder();
 /** Checks the types of the options, and returns those that are set. The broker checks their values. */
 function given(options, known) {
   checkOptions(options ?? {}, known);
-  return Object.fromEntries(Object.entries(options ?? {}).filter(([, value]) => value !== null && value !== Infinity));
+  return Object.fromEntries(Object.entries(options ?? {}).filter(([, value]) => (value ?? Infinity) !== Infinity));
 }
 
 export const pushOptions = (options) => given(options, PUSH_OPTIONS);
 export const timerOptions = (options) => given(options, TIMER_OPTIONS);
 
-export function keyOptions(options) {
-  if (options?.ttlMs !== undefined) return given(options, { ttlMs: DURATION });
+export function keyOptions(options, known) {
+  if (options?.ttlMs !== undefined) return given(options, { ...known, ttlMs: DURATION });
   throw new TypeError("the option ttlMs is required; use Infinity for a key that never expires");
+}
+
+export const incrOptions = (options) => keyOptions(options, INCR_OPTIONS);
+
+export function versionOptions(options) {
+  check("the option version", options?.version, VERSION);
+  return keyOptions(options, { version: VERSION });
 }
 
 export const encodeTtl = (ms) => ((ms ?? Infinity) === Infinity ? undefined : Math.ceil(ms));
@@ -49,14 +58,20 @@ export function encodePush({ queue, payload = null, partition, key, ttlMs }) {
   return { queue, payload, partition, transactionId: key, ttlMs: encodeTtl(ttlMs) };
 }
 
-export function encodeKv({ op, namespace: ns, key, value = null, ttlMs, operation }) {
+export function encodeKv({ op, namespace: ns, key, value = null, ttlMs, operation, version, delta, min, max }) {
   if (op === "kv") return operation;
   if (op === "delete") return { op, ns, key };
   const lifetime = ttlMs === undefined ? { forever: true } : { ttlSeconds: Math.ceil(ttlMs / 1000) };
+  if (op === "putIfVersion") return { op: "put", ns, key, value, expect: version, ...lifetime };
+  if (op === "incr") return { op, ns, key, delta: delta ?? 1, min, max, ...lifetime };
   if (op !== "once") return { op, ns, key, value, ...lifetime };
   // The value shows whether an existing marker is from an earlier attempt of the same commit.
   return { op: "putIfAbsent", ns, key, value: randomId(), required: true, ...lifetime };
 }
+
+/** A commit has no result for each write, so a condition that fails must roll it back. */
+const encodeKvInCommit = (write) =>
+  write.op === "putIfVersion" || write.op === "incr" ? { ...encodeKv(write), required: true } : encodeKv(write);
 
 export function encodeTimer({ op, queue, payload = null, key: timerKey, delayMs, partition, ttlMs }) {
   checkNames({ queue, key: timerKey });
@@ -67,20 +82,31 @@ export function encodeTimer({ op, queue, payload = null, key: timerKey, delayMs,
   return { op, queue, timerKey, delayMs, partition, ttlMs: encodeTtl(ttlMs), txn: randomId(), payload: base64 };
 }
 
-/** Returns false if a once marker existed, and throws for any other rollback. */
-export async function commit(http, writes, acks, { history = {}, ...options }) {
+/** Checks the arguments of a public `commit`, and returns the writes. */
+export function writesOf(transaction, options) {
+  checkOptions(options, CALL_OPTIONS);
+  if (transaction instanceof Job) throw new TypeError("a job is committed when its handler returns");
+  return [...transaction.writes];
+}
+
+/**
+ * Returns false if a once marker existed, and throws for any other rollback.
+ * With `onGuardFailed`, the first write is the guard of a lock, and that function handles its failure.
+ */
+export async function commit(http, writes, acks, { history = {}, onGuardFailed, ...options }) {
   const select = (...ops) => writes.filter(({ op }) => ops.includes(op));
   const items = select("push").map(encodePush);
   const markers = select("once").map(encodeKv);
   const operations = items.length ? [...acks, { type: "push", items }] : acks;
-  const kv = [...markers, ...select("put", "putIfAbsent", "delete", "kv").map(encodeKv)];
+  const kv = [...markers, ...select(...KV_WRITES, "putIfVersion", "kv").map(encodeKvInCommit)];
   const body = { operations, kv, timers: select("schedule", "cancelTimer").map(encodeTimer) };
   const canResend = markers.length > 0;
   const result = await http.send("POST", "/api/v1/transaction", { body, canResend, history, ...options });
   if (result.success) return true;
   // `failedIndex` counts the acks and the pushed items before the KV operations.
-  const marker = result.reason === "kv_precondition" && markers[result.failedIndex - acks.length - items.length];
-  if (marker) return result.value === marker.value;
+  const kvIndex = result.reason === "kv_precondition" ? result.failedIndex - acks.length - items.length : -1;
+  if (markers[kvIndex]) return result.value === markers[kvIndex].value;
+  if (onGuardFailed && kvIndex === markers.length && !history.unknown) return onGuardFailed(result);
   if (!history.unknown || acks.length) throw new QueenError(result.reason, result.error);
   // An earlier attempt may have caused this rollback. With an ack, the reason would be `rejected_ack`.
   throw new QueenError("outcome_unknown", `a response was lost, and the resend failed with ${result.reason}`);
@@ -109,6 +135,14 @@ export class Transaction {
 
   putIfAbsent(namespace, key, value, options) {
     this.#add("putIfAbsent", { namespace, key }, { value, ...keyOptions(options) });
+  }
+
+  putIfVersion(namespace, key, value, options) {
+    this.#add("putIfVersion", { namespace, key }, { value, ...versionOptions(options) });
+  }
+
+  incr(namespace, key, options) {
+    this.#add("incr", { namespace, key }, incrOptions(options));
   }
 
   delete(namespace, key) {

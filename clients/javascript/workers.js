@@ -169,9 +169,9 @@ class Worker {
       const { aborted, reason } = job.signal;
       if (aborted) return reason.code === "timeout" ? this.reportFailure(job, reason) : RETRY;
       if (!(error instanceof QueenError && error.read && isTemporary(error))) return this.reportFailure(job, error);
-      // A failed `kv.get` is no fault of the job, which is released once keys can be read again.
+      // A failed KV read is no fault of the job, which is released once keys can be read again.
       const isRepeated = (next) => isTemporary(next) && !this.isStopping;
-      await this.send("POST", "/api/v1/kv", { body: [{ op: "get", ...error.read }], isRepeated }).catch(() => {});
+      await this.send("POST", "/api/v1/kv", { body: [error.read], isRepeated }).catch(() => {});
       return RETRY;
     }
   };

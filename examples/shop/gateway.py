@@ -37,10 +37,6 @@ def own_token():
 client = Client(token=own_token)
 
 
-async def read(**operation):
-    return (await client.http("POST", "/api/v1/kv", {"operations": [operation]}))["results"][0]
-
-
 async def invalidate():
     cache.clear()
     # Pages reload only now, because they could otherwise get the old entry.
@@ -94,9 +90,8 @@ async def session(user: User):
 
 
 async def load_products():
-    rows = (await read(op="getMany", ns="reserved", keys=list(PRODUCTS)))["rows"]
-    reserved = {row["key"]: row["value"] for row in rows}
-    return {item: tea | {"stock": tea["stock"] - reserved.get(item, 0)} for item, tea in PRODUCTS.items()}
+    reserved = {item: await client.kv.get("reserved", item, 0) for item in PRODUCTS}
+    return {item: tea | {"stock": tea["stock"] - reserved[item]} for item, tea in PRODUCTS.items()}
 
 
 @app.get("/api/products")
@@ -140,8 +135,8 @@ async def pay(order_id: UUID, user: User):
 
 @app.get("/api/orders")
 async def orders(user: User):
-    rows = (await read(op="getPrefix", ns="orders", prefix=f"{user}:", limit=1000))["rows"]
-    return sorted((row["value"] for row in rows), key=lambda order: -order["placed"])
+    found = [entry.value async for entry in client.kv.list("orders", f"{user}:")]
+    return sorted(found, key=lambda order: -order["placed"])
 
 
 app.mount("/queen-rpc", StaticFiles(directory="node_modules/queen-rpc"))

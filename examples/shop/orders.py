@@ -28,15 +28,14 @@ async def handle(job):
     if state == "held" and await client.kv.get("reserved", item, 0) + count > stock:
         state = "sold out"
 
-    reserve = {"op": "incr", "ns": "reserved", "key": item, "forever": True, "required": True}
     if state == "held":
         # Another order can take the last pack after the read above. `max` then fails this job, and it is retried.
-        job.kv(reserve | {"delta": count, "max": stock})
+        job.incr("reserved", item, count, max=stock, ttl=None)
         job.schedule("orders", {"event": "timeout"}, key=key, partition=key, delay=HOLD_S)
     elif state == "paid":
         job.cancel_timer("orders", key)
     elif state == "expired":
-        job.kv(reserve | {"delta": -count})
+        job.incr("reserved", item, -count, ttl=None)
     job.put("orders", key, order | {"state": state}, ttl=86_400)
     job.push("notifications", None, partition=order["user"])
 

@@ -20,6 +20,8 @@ from ._calls import BroadcastRequest, Call, MembersPage, Publish, request_body
 from ._connection import Connection
 from ._error_codes import ErrorCode
 from ._handler import check_concurrency, requires_concurrency
+from ._kv import Entry, KeyValueStore, Versioned
+from ._locks import Lock
 from ._members import CLOSE_TIMEOUT_S, Message, Subscription
 from ._presence import Member, MemberEvent, MemberWatch, member_of
 from ._protocol import (
@@ -33,11 +35,11 @@ from ._protocol import (
     QueenError,
     clamp,
 )
-from ._queues import DurableQueues, EphemeralQueues, KeyValueStore
+from ._queues import DurableQueues, EphemeralQueues
 from ._service import RequestContext, Service
 from ._signals import stop_signals
 from ._streams import StreamRequest
-from ._sync import Listener, SyncClient, SyncMemberWatch, SyncService, SyncSubscription
+from ._sync import Listener, SyncClient, SyncLock, SyncMemberWatch, SyncService, SyncSubscription
 from ._tokens import token_from_environment
 from ._transaction import EphemeralJob, Job, Transaction
 from ._transport import select_proxy
@@ -46,11 +48,13 @@ from ._workers import Worker
 __all__ = [
     "ApplicationError",
     "Client",
+    "Entry",
     "EphemeralJob",
     "ErrorCode",
     "GapError",
     "Job",
     "Listener",
+    "Lock",
     "Member",
     "MemberEvent",
     "MemberWatch",
@@ -62,10 +66,12 @@ __all__ = [
     "Service",
     "Subscription",
     "SyncClient",
+    "SyncLock",
     "SyncMemberWatch",
     "SyncService",
     "SyncSubscription",
     "Transaction",
+    "Versioned",
     "Worker",
     "__version__",
 ]

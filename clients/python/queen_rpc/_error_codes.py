@@ -9,6 +9,8 @@ ErrorCode = Literal[
     "gap",
     "handler_error",
     "invalid_reply",
+    "lock_held",
+    "lock_lost",
     "outcome_unknown",
     "timeout",
     "unavailable",

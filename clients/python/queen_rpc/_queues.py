@@ -1,4 +1,4 @@
-"""The operations on queues, keys and timers."""
+"""The operations on queues and timers."""
 
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
@@ -6,8 +6,7 @@ from urllib.parse import quote
 
 from ._handler import requires_concurrency
 from ._http import API, TIMEOUT_S, Request, check_names, milliseconds, present, segment
-from ._protocol import QueenError
-from ._transaction import Commit, EphemeralJob, Job, Transaction, push_item, put_operation, schedule_operation
+from ._transaction import Commit, EphemeralJob, Job, Transaction, push_item, schedule_operation, writes_of
 from ._workers import DurableWorker, EphemeralWorker, Worker, ephemeral_ack
 
 Object = dict[str, Any]
@@ -77,11 +76,9 @@ class DurableQueues(Routes):
 
         If a response is lost, this fails with "outcome_unknown", unless a marker shows the outcome.
         """
-        if isinstance(transaction, Job):
-            raise TypeError("a job is committed when its handler returns; use a Transaction for other writes")
-        if not transaction.writes:
+        if not (writes := writes_of(transaction)):
             return True
-        commit = Commit(transaction.writes)
+        commit = Commit(writes)
         return commit.is_applied(await self._connection().http.send(commit, timeout))
 
     @requires_concurrency
@@ -124,38 +121,6 @@ class DurableQueues(Routes):
         path = quote(path, safe="/%?&=+")
         request = Request(method.upper(), path, body, query=query, is_idempotent=is_read, accepts_text=True)
         return await self._connection().http.send(request, timeout)
-
-
-class KeyValueStore(Routes):
-    """`Client.kv`. A `ttl` of None keeps a key forever. A write whose response is lost fails with "outcome_unknown"."""
-
-    async def get(self, namespace: str, key: str, default: Any = None, *, timeout: float = TIMEOUT_S) -> Any:
-        """Returns the committed value, or `default` if the key does not exist."""
-        check_names(namespace=namespace, key=key)
-        request = Request("POST", f"{API}/kv", [{"op": "get", "ns": namespace, "key": key}], is_idempotent=True)
-        try:
-            [result] = (await self._connection().http.send(request, timeout))["results"]
-        except QueenError as error:
-            error._read = request  # Lets a worker wait for the store, instead of failing its job.
-            raise
-        return result.get("value") if result["found"] else default
-
-    async def put(self, namespace: str, key: str, value: Any, *, ttl: float | None, timeout: float = TIMEOUT_S) -> None:
-        await self._write(put_operation("put", namespace, key, value, ttl), timeout)
-
-    async def put_if_absent(
-        self, namespace: str, key: str, value: Any, *, ttl: float | None, timeout: float = TIMEOUT_S
-    ) -> bool:
-        """Returns whether the value was stored."""
-        return (await self._write(put_operation("put_if_absent", namespace, key, value, ttl), timeout))["applied"]
-
-    async def delete(self, namespace: str, key: str, *, timeout: float = TIMEOUT_S) -> bool:
-        """Returns whether the key existed."""
-        return (await self._write({"op": "delete", "ns": namespace, "key": key}, timeout))["applied"]
-
-    async def _write(self, operation, timeout):
-        check_names(namespace=operation["ns"], key=operation["key"])
-        return (await self._send("POST", "kv", timeout, [operation]))["results"][0]
 
 
 class EphemeralQueues(Routes):

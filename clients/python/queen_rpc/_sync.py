@@ -19,14 +19,17 @@ from ._calls import TIMEOUT_S, effective_timeout
 from ._handler import requires_concurrency
 from ._http import TIMEOUT_S as HTTP_TIMEOUT_S
 from ._inbox import RETURNED_GAP, Inbox
+from ._kv import PAGE_SIZE, Entry, KeyValueStore
+from ._locks import LOCK_TTL_S, Lock
 from ._loop_thread import FORKED, LoopThread
 from ._members import CLOSE_TIMEOUT_S
 from ._presence import MemberEvent
 from ._protocol import GapError, QueenError, log
-from ._queues import DurableQueues, EphemeralQueues, KeyValueStore, Object
+from ._queues import DurableQueues, EphemeralQueues, Object
 from ._signals import stop_signals
 from ._streams import STREAM_TIMEOUT_S
 from ._timers import BACKOFF_MAX_S
+from ._transaction import Transaction
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
@@ -310,9 +313,77 @@ class SyncKeyValueStore(SyncRoutes):
     """The methods of `Client.kv`, in blocking form."""
 
     get = blocking(KeyValueStore.get)
+    get_with_version = blocking(KeyValueStore.get_with_version)
     put = blocking(KeyValueStore.put)
     put_if_absent = blocking(KeyValueStore.put_if_absent)
+    put_if_version = blocking(KeyValueStore.put_if_version)
+    incr = blocking(KeyValueStore.incr)
     delete = blocking(KeyValueStore.delete)
+    _page = blocking(KeyValueStore._page)
+
+    def list(
+        self,
+        namespace: str,
+        prefix: str,
+        *,
+        after: str | None = None,
+        page_size: int = PAGE_SIZE,
+        timeout: float = HTTP_TIMEOUT_S,
+    ) -> Generator[Entry, None, None]:
+        """See `KeyValueStore.list`."""
+        while True:
+            entries, after = self._page(namespace, prefix, after, page_size, timeout=timeout)
+            yield from entries
+            if after is None:
+                return
+
+    def lock(
+        self, name: str, *, ttl: float = LOCK_TTL_S, wait: float = 0, limit: int = 1, timeout: float = HTTP_TIMEOUT_S
+    ) -> "SyncLock":
+        """See `KeyValueStore.lock`. A `with` block cannot be cancelled, so a long one should check `lost`."""
+        return SyncLock(self._loop, self._client.lock(name, ttl=ttl, wait=wait, limit=limit, timeout=timeout))
+
+
+class SyncLock:
+    """A lock for one `with` block. See `Lock`. After a fork, it stays in the parent."""
+
+    token: int
+    slot: int
+
+    def __init__(self, loop: LoopThread, lock: Lock):
+        self._loop = loop
+        self._lock = lock
+        self._is_used = threading.Lock()
+
+    @property
+    def lost(self) -> bool:
+        """See `Lock.lost`."""
+        return self._lock.lost
+
+    def commit(self, transaction: Transaction, *, timeout: float | None = None) -> bool:
+        """See `Lock.commit`."""
+        timeout = self._lock._timeout if timeout is None else timeout
+        return self._loop.run(self._lock.commit(transaction, timeout=timeout), timeout, stalled_code="outcome_unknown")
+
+    def __enter__(self) -> "SyncLock":
+        import_module("._pool", __package__)
+        if not self._is_used.acquire(blocking=False):
+            raise RuntimeError("a lock is for one block; call kv.lock again")
+        try:
+            # The last attempt can start at the end of the wait, and can need a renewal.
+            limit = self._lock._wait + 2 * self._lock._timeout
+            self._loop.run(self._lock._enter(), limit, stalled_code="outcome_unknown")
+            self.token, self.slot = self._lock.token, self._lock.slot
+            return self
+        except BaseException:  # An interruption can come after the lock has been acquired.
+            self._loop.run_close(self._lock._leave(), 0)
+            raise
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        self._lock._end()
+        self._loop.run_close(self._lock._leave(), self._lock._timeout)
+        if self.lost and error is None:
+            raise self._lock._lost_error()
 
 
 class SyncEphemeralQueues(SyncRoutes):

@@ -47,6 +47,23 @@ class Transaction:
         """If the key exists, the other writes are still applied."""
         self._add(op="put_if_absent", namespace=namespace, key=key, value=value, **present(ttl=ttl))
 
+    def put_if_version(self, namespace: str, key: str, value: Any, *, version: int, ttl: float | None) -> None:
+        """If the key has another version, the transaction fails with "kv_precondition"."""
+        self._add(op="put_if_version", namespace=namespace, key=key, value=value, version=version, **present(ttl=ttl))
+
+    def incr(
+        self,
+        namespace: str,
+        key: str,
+        delta: float = 1,
+        *,
+        ttl: float | None,
+        min: float | None = None,
+        max: float | None = None,
+    ) -> None:
+        """If the sum is beyond `min` or `max`, the transaction fails with "kv_precondition"."""
+        self._add(op="incr", namespace=namespace, key=key, delta=delta, **present(ttl=ttl, min=min, max=max))
+
     def delete(self, namespace: str, key: str) -> None:
         self._add(op="delete", namespace=namespace, key=key)
 
@@ -55,7 +72,7 @@ class Transaction:
         self._add(op="once", namespace=namespace, key=key, **present(ttl=ttl))
 
     def kv(self, operation: dict[str, Any]) -> None:
-        """Adds a KV operation in the form of the HTTP API, such as an `incr` or a write with `expect`."""
+        """Adds a KV operation in the form of the HTTP API, such as a `check` or a `delete` with `expect`."""
         if isinstance(operation, dict):
             has_key = operation.get("op") not in ("getMany", "getPrefix")
             check_names(ns=operation.get("ns"), key=operation.get("key") if has_key else "")
@@ -130,6 +147,12 @@ class Job(Delivery[Payload], Transaction):
         Transaction.__init__(self)
 
 
+def writes_of(transaction):
+    if isinstance(transaction, Job):
+        raise TypeError("a job is committed when its handler returns; use a Transaction for other writes")
+    return list(transaction.writes)
+
+
 def choose_partition(partition, key):
     """Keys are deduplicated per partition, so the hash must be the same in every library and release."""
     if partition is None:
@@ -145,9 +168,20 @@ def push_item(queue, payload, partition=None, key=None, ttl=None):
     return item | present(partition=choose_partition(partition, key), ttlMs=milliseconds(ttl))
 
 
+def lifetime(ttl):
+    return {"forever": True} if ttl in (None, inf) else {"ttlSeconds": ceil(ttl)}
+
+
 def put_operation(op, namespace, key, value, ttl=None):
-    lifetime = {"forever": True} if ttl in (None, inf) else {"ttlSeconds": ceil(ttl)}
-    return {"op": "put" if op == "put" else "putIfAbsent", "ns": namespace, "key": key, "value": value} | lifetime
+    return {"op": "put" if op == "put" else "putIfAbsent", "ns": namespace, "key": key, "value": value} | lifetime(ttl)
+
+
+def put_if_version_operation(namespace, key, value, version, ttl=None):
+    return put_operation("put", namespace, key, value, ttl) | {"expect": version}
+
+
+def incr_operation(namespace, key, delta, ttl=None, min=None, max=None):
+    return {"op": "incr", "ns": namespace, "key": key, "delta": delta} | present(min=min, max=max) | lifetime(ttl)
 
 
 def schedule_operation(queue, payload, key, delay, partition=None, ttl=None):
@@ -171,6 +205,10 @@ class Commit(Request):
                     operations.append({"type": "push", "items": [push_item(**fields)]})
                 case {"op": "put" | "put_if_absent"}:
                     kv.append(put_operation(**write))
+                case {"op": "put_if_version", **fields}:
+                    kv.append(put_if_version_operation(**fields) | {"required": True})
+                case {"op": "incr", **fields}:
+                    kv.append(incr_operation(**fields) | {"required": True})
                 case {"op": "delete"}:
                     kv.append({"op": "delete", "ns": write["namespace"], "key": write["key"]})
                 case {"op": "once"}:

@@ -4,11 +4,13 @@ import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { Client, Job, PermanentError, QueenError, Transaction } from "../../../clients/javascript/index.js";
 
-const DURATIONS = ["ttl", "delay", "lease", "timeout", "wait"];
+const DURATIONS = ["ttl", "delay", "lease", "timeout", "wait", "max_wait"];
 const outcomes = [];
 const workers = [];
+const blocks = {};
 const emit = (event) => console.log(JSON.stringify(event));
 const camelCase = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+console.warn = (log) => emit({ log });
 const client = new Client({
   shuffleUrls: false,
   tls: process.env.CA_FILE && { ca: readFileSync(process.env.CA_FILE) },
@@ -17,7 +19,7 @@ const client = new Client({
 
 function translate(options) {
   const entry = ([name, value]) =>
-    DURATIONS.includes(name) ? [`${name}Ms`, value && value * 1000] : [camelCase(name), value];
+    DURATIONS.includes(name) ? [`${camelCase(name)}Ms`, value && value * 1000] : [camelCase(name), value];
   return Object.fromEntries(Object.entries(options).map(entry));
 }
 
@@ -75,10 +77,52 @@ async function startRelays(name, jobOptions) {
   await client.ephemeral.work(`${name}-ephemeral`, (job) => collect(job.payload), { concurrency: 1 });
 }
 
+/** Runs the callback of a lock until `end_block`. See test_locks.py. */
+function holdLock(name, options) {
+  const controller = new AbortController();
+  const block = (blocks[name] = { controller });
+  const callback = (lock) => {
+    block.lock = lock;
+    emit({ log: `holding ${name}` });
+    return new Promise((resolve, reject) => {
+      block.end = (error) => (error ? reject(new Error(error)) : resolve(lock.token));
+      lock.signal.addEventListener("abort", () => reject(lock.signal.reason));
+    });
+  };
+  return client.kv.lock(name, callback, { ...translate(options), signal: controller.signal });
+}
+
+async function toArray(iterator) {
+  const items = [];
+  for await (const item of iterator) items.push(item);
+  return items;
+}
+
+/** Replies with `label`, or with the reply to a request whose options are the payload. */
+const route = (label) => (nested) => (nested ? client.request(nested[0], null, translate(nested[1])) : label);
+
 async function execute(method, args, options) {
   switch (method) {
     case "start_relays":
       return startRelays(...args, translate(options));
+    case "hold_lock":
+      return holdLock(...args, options);
+    case "end_block":
+      return blocks[args[0]].end(args[1]);
+    case "cancel_lock":
+      blocks[args[0]].controller.abort(new QueenError("cancelled", "cancelled"));
+      return blocks[args[0]].end?.("cancelled");
+    case "commit_in_block":
+      return blocks[args[0]].lock.commit(write(new Transaction(), args[1]));
+    case "kv.get_with_version":
+      return Object.values(await call(client, method, args, options)).map((value) => value ?? null);
+    case "kv.list":
+      return (await toArray(call(client, method, args, options))).map(Object.values);
+    case "request_stream":
+      return toArray(call(client, method, args, options));
+    case "serve_label":
+      await client.serve(args[0], route(args[1]), options);
+      return null;
     case "subscribe":
       await client.subscribe(...args);
       return null;

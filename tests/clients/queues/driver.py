@@ -12,6 +12,7 @@ import threading
 import time
 from concurrent.futures import Future, wait
 from operator import attrgetter
+from types import SimpleNamespace
 
 # The library imports this during its first request, which can then time out on a busy machine.
 import aiohttp  # noqa: F401
@@ -22,6 +23,7 @@ output_lock = threading.Lock()
 job_ids = itertools.count()
 outcomes = {}
 workers = []
+blocks = {}
 
 
 def emit(**event):
@@ -125,10 +127,65 @@ def start_relays(call, name, **job_options):
     call(client.ephemeral.work, f"{name}-ephemeral", lambda job: reply(job.payload), concurrency=1)
 
 
+def start_block(name, block, lock):
+    block.lock = lock
+    emit(log=f"holding {name}")
+
+
+def end_block(block):
+    if error := block.ended.result():
+        raise RuntimeError(error)
+    return block.lock.token
+
+
+async def hold_lock(name, **options):
+    """Runs the block of a lock until `end_block`. See test_locks.py."""
+    block = blocks[name] = SimpleNamespace(ended=Future(), task=asyncio.current_task())
+    try:
+        async with client.kv.lock(name, **options) as lock:
+            start_block(name, block, lock)
+            await asyncio.shield(asyncio.wrap_future(block.ended))
+            return end_block(block)
+    except asyncio.CancelledError:
+        raise QueenError("cancelled", "cancelled") from None
+
+
+def blocking_hold_lock(name, **options):
+    block = blocks[name] = SimpleNamespace(ended=Future())
+    with client.kv.lock(name, **options) as lock:
+        start_block(name, block, lock)
+        while wait([block.ended], 0.02).not_done:
+            if lock.lost:
+                return None
+        return end_block(block)
+
+
+async def to_list(iterator):
+    return [item async for item in iterator]
+
+
+def route(label):
+    """Replies with `label`, or with the reply to a request whose options are the payload."""
+    return lambda nested: client.request(nested[0], None, **nested[1]) if nested else label
+
+
 def execute(call, method, arguments, options):
     match method:
         case "start_relays":
             start_relays(call, *arguments, **options)
+        case "hold_lock":
+            return call(blocking_hold_lock if IS_SYNC else hold_lock, *arguments, **options)
+        case "end_block":
+            blocks[arguments[0]].ended.set_result(arguments[1])
+        case "cancel_lock":
+            task = blocks[arguments[0]].task
+            task.get_loop().call_soon_threadsafe(task.cancel)
+        case "commit_in_block":
+            return call(blocks[arguments[0]].lock.commit, write(Transaction(), arguments[1]))
+        case "kv.list" | "request_stream":
+            return call(list if IS_SYNC else to_list, attrgetter(method)(client)(*arguments, **options))
+        case "serve_label":
+            call(client.serve, arguments[0], route(arguments[1]), **options)
         case "subscribe":
             call(client.subscribe, *arguments)
         case "work" | "ephemeral.work":

@@ -53,6 +53,9 @@ async def asynchronous(client: Client) -> None:
     await client.ephemeral.work("q", print)  # type: ignore[call-arg]
     async with await client.subscribe("news") as news:
         assert_type(news, Subscription)
+    async with client.kv.lock("report") as lock:
+        assert_type(lock.lost, bool)
+    assert_type([entry.version async for entry in client.kv.list("orders", "a")], list[int])
     await client.run(timeout=600)
 
 

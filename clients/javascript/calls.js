@@ -14,6 +14,23 @@ const TTL_MARGIN_MS = 100;
 const RESUBMIT_DELAY_MAX_MS = 250;
 // A session with at most this many calls is not the cause of `overloaded`.
 const FEW_CALLS = 64;
+const ROUTING_KEY_BYTES_MAX = 255;
+// The wait limit, and the length of the key. See "Options of a call" in docs/reference/sessions.md.
+const OPTIONS_PREFIX_BYTES = 5;
+
+const encoder = new TextEncoder();
+
+/** Returns the options of a call frame, without a wait limit. */
+function encodeOptions(routingKey) {
+  const key = encoder.encode(routingKey ?? "");
+  if (routingKey === "" || key.length > ROUTING_KEY_BYTES_MAX) {
+    throw new TypeError(`routingKey must have 1 to ${ROUTING_KEY_BYTES_MAX} bytes; hash a longer one`);
+  }
+  const bytes = new Uint8Array(OPTIONS_PREFIX_BYTES + key.length);
+  bytes[OPTIONS_PREFIX_BYTES - 1] = key.length;
+  bytes.set(key, OPTIONS_PREFIX_BYTES);
+  return bytes;
+}
 
 const isOutcome = ({ type }) => type === REPLY || type === ERROR || type === FAILURE;
 
@@ -55,12 +72,14 @@ export class HandlerScope {
   static inherit(options) {
     const scope = platform.currentScope();
     if (!scope || scope.hasEnded) return options;
-    const { timeoutMs = null, signal, waitForResponder } = options;
+    const { timeoutMs = null, signal, waitForResponder, routingKey, maxWaitMs } = options;
     const headers = withTraceContext(options.headers, scope.headers);
-    if (timeoutMs !== null) return { timeoutMs, signal, headers, waitForResponder, scope: null, isNested: true };
+    const own = { timeoutMs, signal, headers, waitForResponder, routingKey, maxWaitMs, scope: null, isNested: true };
+    if (timeoutMs !== null) return own;
     if (scope.#reason) throw scope.#reason;
-    const remainingMs = scope.#deadline - performance.now();
-    return { timeoutMs: remainingMs, signal, headers, waitForResponder, scope: signal ? null : scope, isNested: true };
+    own.timeoutMs = scope.#deadline - performance.now();
+    own.scope = signal ? null : scope;
+    return own;
   }
 
   add(call) {
@@ -79,11 +98,15 @@ export class HandlerScope {
 
 /** A request, unless a subclass writes another frame. */
 export class Call {
-  constructor(name, body, { timeoutMs, signal, scope = null, isNested = false }, returnsHeaders = false) {
+  constructor(name, body, options, returnsHeaders = false) {
+    const { timeoutMs, signal, routingKey = null, maxWaitMs = null, scope = null, isNested = false } = options;
     this.name = name;
     this.body = body;
     this.returnsHeaders = returnsHeaders;
     this.deadline = performance.now() + clampMs(timeoutMs ?? 5000);
+    /** It includes the library's own waits and retries. */
+    this.startBy = maxWaitMs === null ? this.deadline : Math.min(performance.now() + maxWaitMs, this.deadline);
+    this.options = routingKey === null && maxWaitMs === null ? null : encodeOptions(routingKey);
     this.signal = signal;
     this.scope = scope;
     this.isNested = isNested;
@@ -93,7 +116,7 @@ export class Call {
     this.id = 0;
     /** The last rejection, after which the call was submitted again. */
     this.rejection = this.backoff = null;
-    this.calls = this.resolve = this.reject = this.onAbort = null;
+    this.calls = this.resolve = this.reject = this.onAbort = this.waitTimer = null;
   }
 
   isWanted(now) {
@@ -106,7 +129,33 @@ export class Call {
   }
 
   write(session, now) {
-    session.writeData(CALL, this.id, Number(this.isNested), clampMs(this.deadline - now), this.name, this.body);
+    if (this.hasWaitLimit()) {
+      if (now >= this.startBy) throw this.lateError();
+      new DataView(this.options.buffer).setUint32(0, clampMs(this.startBy - now), true);
+    }
+    const timeoutMs = clampMs(this.deadline - now);
+    session.writeData(CALL, this.id, Number(this.isNested), timeoutMs, this.name, this.body, this.options);
+  }
+
+  hasWaitLimit() {
+    return this.startBy < this.deadline;
+  }
+
+  /** Only a broker that has the call knows whether it has started. */
+  onWaitLimit() {
+    this.startBy = 0; // A timer can be slightly early.
+    if (!this.session) this.fail(this.lateError());
+  }
+
+  lateError() {
+    if (!this.calls.connection.session) return this.unsentError();
+    const cause = this.rejection ? `: ${this.rejection}` : "";
+    return new QueenError("service_overloaded", `the call did not start within maxWaitMs${cause}`, { status: 429 });
+  }
+
+  unsentError() {
+    const reason = this.rejection ?? this.calls.connection.lastError?.message ?? "timed out";
+    return new QueenError("unavailable", `not executed: ${reason}`);
   }
 
   /** Ends the call while the broker may still have it. */
@@ -141,7 +190,9 @@ export class Call {
     const callsMax = error.code === "overloaded" ? Math.max(this.session.callCount / 2, FEW_CALLS) : Infinity;
     this.detach();
     this.rejection = error.message;
-    this.resubmit(callsMax, (performance.now() + this.deadline) / 2);
+    const now = performance.now();
+    if (this.hasWaitLimit() && now >= this.startBy) this.fail(this.lateError());
+    else this.resubmit(callsMax, (now + this.startBy) / 2);
   }
 
   /**
@@ -245,7 +296,8 @@ export class Broadcast extends Call {
 
 /** Their number is not limited, because the broker cannot shed or reorder calls that wait in a client. */
 export class Calls {
-  #all = new Deadlines((call) => call.fail(this.#timeoutError(call)));
+  /** A broker that has the call ends it at the same time, so it needs no `cancel`. */
+  #all = new Deadlines((call) => call.fail(call.session ? call.timeoutError() : call.unsentError()));
   #isClosed = false;
   #idleWaiters = [];
 
@@ -263,6 +315,7 @@ export class Calls {
     call.resolve = resolve;
     call.reject = reject;
     this.#all.add(call);
+    if (call.hasWaitLimit()) call.waitTimer = setTimeout(() => call.onWaitLimit(), call.startBy - performance.now());
     this.connection.submit(call);
   }
 
@@ -301,14 +354,8 @@ export class Calls {
     if (!this.#all.delete(call)) return;
     call.signal?.removeEventListener("abort", call.onAbort);
     call.scope?.delete(call);
+    if (call.waitTimer) clearTimeout(call.waitTimer);
     while (this.#idleWaiters.length && !this.#all.items.length) this.#idleWaiters.pop()();
-  }
-
-  /** A broker that has the call ends it at the same time, so it needs no `cancel`. */
-  #timeoutError(call) {
-    if (call.session) return call.timeoutError();
-    const reason = call.rejection ?? this.connection.lastError?.message ?? "timed out";
-    return new QueenError("unavailable", `not executed: ${reason}`);
   }
 }
 

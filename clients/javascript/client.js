@@ -21,6 +21,8 @@ export { Job, Transaction } from "./transactions.js";
 
 const DEFAULT_URL = "http://127.0.0.1:6632";
 const CLOSE_TIMEOUT_MS = 70_000;
+// A segment that would be a wildcard in NATS or Redis.
+const WILDCARD = /(?:^|[.:/])[*>](?:$|[.:/])/;
 const CONCURRENCY_REQUIRED =
   "the option concurrency is required: set it to the number of handlers that can really run at once " +
   "(such as the size of a database pool, or 1 for CPU-bound work), " +
@@ -30,6 +32,7 @@ const TOKEN = {
   expected: "a string or a function",
   accepts: (token) => STRING.accepts(token) || FUNCTION.accepts(token),
 };
+const POSITIVE = { expected: "a positive number", accepts: (ms) => DURATION.accepts(ms) && ms > 0 };
 // `toJson` checks it.
 const JSON_VALUE = { accepts: () => true };
 
@@ -45,7 +48,7 @@ const CLIENT_OPTIONS = {
 };
 const CLOSE_OPTIONS = { timeoutMs: DURATION };
 const BROADCAST_OPTIONS = { ...CALL_OPTIONS, headers: OBJECT };
-const REQUEST_OPTIONS = { ...BROADCAST_OPTIONS, waitForResponder: BOOLEAN };
+const REQUEST_OPTIONS = { ...BROADCAST_OPTIONS, waitForResponder: BOOLEAN, routingKey: STRING, maxWaitMs: POSITIVE };
 const PUBLISH_OPTIONS = { ...CALL_OPTIONS, ttlMs: DURATION };
 const START_OPTIONS = { signal: OBJECT, label: JSON_VALUE };
 const SERVE_OPTIONS = {
@@ -80,6 +83,7 @@ export class Client {
   #consumers = new Set();
   #isClosing = false;
   #isClosingFeeds = false;
+  #hasWarnedOfWildcard = false;
   /** Closes the client. Set by `run`. */
   #stopRun = null;
   #runError = null;
@@ -140,6 +144,7 @@ export class Client {
     return new Promise((resolve, reject) => {
       check("the topic", topic, STRING);
       checkOptions(options, PUBLISH_OPTIONS);
+      this.#warnOfWildcard(topic);
       this.#calls.start(new Publish(topic, payload, options), resolve, reject);
     });
   }
@@ -149,7 +154,9 @@ export class Client {
   }
 
   async subscribe(topic, options = {}) {
+    check("the name", topic, STRING);
     checkOptions(options, SUBSCRIBE_OPTIONS);
+    this.#warnOfWildcard(topic);
     return this.#iterate(new Subscription(this.#connection, topic, options), options.signal);
   }
 
@@ -218,6 +225,13 @@ export class Client {
 
   close(options) {
     return closeWith((timeoutMs) => this.#close(timeoutMs), this.#consumers, options);
+  }
+
+  /** The name is valid, so this is no error for `onError`. */
+  #warnOfWildcard(topic) {
+    if (this.#hasWarnedOfWildcard || !WILDCARD.test(topic)) return;
+    this.#hasWarnedOfWildcard = true;
+    console.warn(`queen-rpc: there are no wildcards, so the topic "${topic}" matches only that exact name`);
   }
 
   #onRejected(error) {

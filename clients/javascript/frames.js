@@ -6,7 +6,7 @@ import { platform } from "./platform.js";
 export const [CALL, REPLY, ERROR, FAILURE] = [1, 2, 3, 4];
 export const [END, CANCEL, RECIPIENTS, CREDIT] = [5, 6, 7, 8];
 export const [PUBLISH, MESSAGE, GAP] = [9, 10, 11];
-export const [JSON_FLAG, WAIT, BROADCAST, PART, TTL] = [1, 2, 4, 8, 16];
+export const [JSON_FLAG, WAIT, BROADCAST, PART, TTL, OPTIONS] = [1, 2, 4, 8, 16, 64];
 /** `headers` is JSON or empty, and `payload` is JSON or a `Uint8Array`. */
 export const EMPTY_BODY = { flags: 0, headers: "", payload: "" };
 /** Frames that are ready together share a message of up to this size. */
@@ -107,21 +107,26 @@ export class FrameWriter {
     this.#allocate(0);
   }
 
-  /** Throws a `QueenError`, and writes nothing, if the broker would reject the frame's size. */
-  write(type, id, member, value, name, { flags, headers, payload }) {
+  /**
+   * Throws a `QueenError`, and writes nothing, if the broker would reject the frame's size.
+   * `options` are the bytes that precede the name of a call.
+   */
+  write(type, id, member, value, name, { flags, headers, payload }, options = null) {
     const isText = typeof payload === "string";
     const textLength = name.length + headers.length + (isText ? payload.length : 0);
-    this.#reserve(HEADER_BYTES + UNIT_BYTES_MAX * textLength + (isText ? 0 : payload.length));
+    const optionsBytes = options ? options.length : 0;
+    this.#reserve(HEADER_BYTES + optionsBytes + UNIT_BYTES_MAX * textLength + (isText ? 0 : payload.length));
     const [bytes, view, start] = [this.#bytes, this.#view, this.#end];
     const nameStart = start + HEADER_BYTES;
-    const headersStart = this.#writeText(name, nameStart);
+    const headersStart = this.#writeText(name, nameStart + optionsBytes);
     const payloadStart = this.#writeText(headers, headersStart);
     const end = isText ? this.#writeText(payload, payloadStart) : payloadStart + payload.length;
     if (end - start > this.maxMessageBytes) throw tooLargeError("message", this.maxMessageBytes);
     if (headersStart - nameStart > NAME_BYTES_MAX) throw tooLargeError("name", NAME_BYTES_MAX);
     if (!isText) bytes.set(payload, payloadStart);
+    if (options) bytes.set(options, nameStart);
     bytes[start] = type;
-    bytes[start + 1] = flags;
+    bytes[start + 1] = options ? flags | OPTIONS : flags;
     view.setUint16(start + 2, headersStart - nameStart, true);
     view.setUint32(start + 4, id, true);
     view.setUint32(start + 8, member, true);

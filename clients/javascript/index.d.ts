@@ -48,6 +48,13 @@ export interface RequestOptions extends CallOptions {
   headers?: Record<string, string>;
   /** Waits until the timeout for a responder to appear, instead of failing with `no_responders`. */
   waitForResponder?: boolean;
+  /** Calls with the same key, of 1 to 255 bytes, prefer the same worker while it is not busy. Not inherited. */
+  routingKey?: string;
+  /**
+   * A call that has not started by then fails with `service_overloaded`, or with `unavailable` if
+   * no broker was reached, and has not run. An earlier limit also starts it sooner. Not inherited.
+   */
+  maxWaitMs?: number;
 }
 
 export interface StartOptions {
@@ -471,7 +478,7 @@ export class Client {
   requestMany<T = unknown>(
     service: string,
     payload: unknown,
-    options?: Omit<RequestOptions, "waitForResponder">,
+    options?: Omit<RequestOptions, "waitForResponder" | "routingKey" | "maxWaitMs">,
   ): AsyncIterableIterator<T | QueenError>;
   /** Lists the subscribers and workers of a service or topic. `timeoutMs` applies to each page of 1,000. */
   members<Label = unknown>(name: string, options?: CallOptions): Promise<Member<Label>[]>;

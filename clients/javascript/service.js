@@ -149,7 +149,7 @@ export class Service extends Consumer {
   constructor(connection, service, handler, { concurrency, broadcast, label, abandonAfterMs }) {
     const slots = Math.min(concurrency, SLOTS_MAX);
     const secret = broadcast ? randomId() : undefined;
-    super(connection, { op: "serve", queue: service, slots, broadcast: secret }, label);
+    super(connection, { op: "serve", queue: service, slots, instance: randomId(), broadcast: secret }, label);
     this.#handler = handler;
     this.#abandonAfterMs = clampMs(abandonAfterMs ?? 60_000);
     nameHandler(this);

@@ -171,8 +171,8 @@ export class Session {
   }
 
   /** Like `writeControl`, but data frames that are ready together share a message. */
-  writeData(type, id, member, value, name, body) {
-    this.#dataFrames.write(type, id, member, value, name, body);
+  writeData(type, id, member, value, name, body, options) {
+    this.#dataFrames.write(type, id, member, value, name, body, options);
     // Cancels stay together, or calls that wait on the broker would take the slots of the first.
     if (this.#dataFrames.count >= BATCH_FRAMES && type !== CANCEL) this.#sendData();
     else this.#scheduleFlush();

@@ -8,6 +8,7 @@ See docs/guides/request-reply.md and docs/guides/durable-queues.md.
 
 import asyncio
 import os
+import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from ssl import SSLContext, create_default_context
@@ -16,6 +17,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
+from ._call_options import call_options
 from ._calls import BroadcastRequest, Call, MembersPage, Publish, request_body
 from ._connection import Connection
 from ._error_codes import ErrorCode
@@ -34,6 +36,7 @@ from ._protocol import (
     PermanentError,
     QueenError,
     clamp,
+    log,
 )
 from ._queues import DurableQueues, EphemeralQueues
 from ._service import RequestContext, Service
@@ -77,6 +80,9 @@ __all__ = [
 ]
 
 __version__: str = LIBRARY["libraryVersion"]
+
+# A segment that would be a wildcard in NATS or Redis.
+_WILDCARD = re.compile(r"(?<![^.:/])[*>](?![^.:/])")
 
 
 class Reply(NamedTuple):
@@ -138,6 +144,7 @@ class Client(DurableQueues):
             on_disconnected=on_disconnected,
         )
         self._connections = {}  # By event loop.
+        self._has_warned_of_wildcard = False
         self.kv = KeyValueStore(self._connection)
         self.ephemeral = EphemeralQueues(self._connection)
         self.set_token(None if callable(token) else token)
@@ -162,11 +169,18 @@ class Client(DurableQueues):
         *,
         headers: Mapping[str, str] | None = None,
         wait_for_responder: bool = False,
+        routing_key: str | None = None,
+        max_wait: float | None = None,
     ) -> Coroutine[Any, Any, Any]:
         """Returns the reply of one handler, which runs at most once.
 
         Cancelling the task withdraws the request, or cancels its handler.
         Fails with "no_responders" if the service has no worker, unless `wait_for_responder` is set.
+
+        Calls with the same `routing_key`, of 1 to 255 bytes, prefer the same worker while it is not busy.
+        A call that has not started after `max_wait` seconds fails with "service_overloaded", or with
+        "unavailable" if no broker was reached, and has not run. An earlier limit also starts it sooner.
+        The requests of a handler inherit neither.
 
         The default timeout is 5 s. While a handler runs, it is that handler's remaining time, and
         the call fails with "cancelled" if the handler is cancelled. A call with its own timeout
@@ -174,7 +188,7 @@ class Client(DurableQueues):
         `tracestate` headers, unless it sets them. The same applies to `request_stream` and `request_many`.
         """
         body = request_body(payload, headers, WAIT if wait_for_responder else 0)
-        return self._execute(Call(service, body, timeout))
+        return self._execute(Call(service, body, timeout, call_options(routing_key, max_wait)))
 
     def request_with_headers(
         self,
@@ -184,10 +198,12 @@ class Client(DurableQueues):
         *,
         headers: Mapping[str, str] | None = None,
         wait_for_responder: bool = False,
+        routing_key: str | None = None,
+        max_wait: float | None = None,
     ) -> Coroutine[Any, Any, Reply]:
         """Like `request`, but also returns the headers of the reply."""
         body = request_body(payload, headers, WAIT if wait_for_responder else 0)
-        call = Call(service, body, timeout)
+        call = Call(service, body, timeout, call_options(routing_key, max_wait))
 
         async def execute():
             return Reply(await self._execute(call), call.reply_headers)
@@ -202,6 +218,8 @@ class Client(DurableQueues):
         *,
         headers: Mapping[str, str] | None = None,
         wait_for_responder: bool = False,
+        routing_key: str | None = None,
+        max_wait: float | None = None,
     ) -> AsyncGenerator[Any, None]:
         """Yields the parts of one generator handler in order, or the reply of any other handler.
 
@@ -210,7 +228,7 @@ class Client(DurableQueues):
         The handler pauses while 256 KiB of its parts are unread.
         """
         body = request_body(payload, headers, PART | (WAIT if wait_for_responder else 0))
-        return StreamRequest(service, body, timeout).parts(self._connection)
+        return StreamRequest(service, body, timeout, call_options(routing_key, max_wait)).parts(self._connection)
 
     def request_many(
         self,
@@ -243,7 +261,9 @@ class Client(DurableQueues):
 
     def publish(self, topic: str, payload: Any, ttl: float = 60, timeout: float = 5) -> Coroutine[Any, Any, None]:
         """Sends a message to all subscribers, and returns when the broker has accepted it."""
-        return self._execute(Publish(topic, payload, timeout, ttl))
+        call = Publish(topic, payload, timeout, ttl)
+        self._warn_of_wildcard(topic)
+        return self._execute(call)
 
     @requires_concurrency
     async def serve(
@@ -305,6 +325,7 @@ class Client(DurableQueues):
         Without `on_gap`, it raises GapError. `label` is as for `serve`.
         With `with_subject`, it yields each payload as a Message, which names the publisher.
         """
+        self._warn_of_wildcard(topic)
         fields = {"op": "subscribe", "queue": topic}
         return await Subscription(self._connection(), fields, label, on_gap, with_subject)._start()
 
@@ -371,6 +392,12 @@ class Client(DurableQueues):
 
     async def __aexit__(self, *_exception) -> None:
         await self.close()
+
+    def _warn_of_wildcard(self, topic):
+        may_match = isinstance(topic, str) and ("*" in topic or ">" in topic)
+        if may_match and not self._has_warned_of_wildcard and _WILDCARD.search(topic):
+            self._has_warned_of_wildcard = True
+            log.warning("there are no wildcards, so the topic %r matches only that exact name", topic)
 
     def _connection(self):
         loop = asyncio.get_running_loop()

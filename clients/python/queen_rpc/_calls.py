@@ -19,6 +19,7 @@ from ._protocol import (
     ERROR,
     FAILURE,
     JSON,
+    OPTIONS,
     PART,
     PUBLISH,
     RECIPIENTS,
@@ -78,13 +79,14 @@ def with_trace_context(headers, parent_headers):
 class Call:
     """A request. `name` and `body` are encoded already, so the payload may change."""
 
-    __slots__ = ("name", "body", "timeout", "session", "rejection", "backoffs")
+    __slots__ = ("name", "body", "timeout", "session", "rejection", "backoffs", "options")
     __slots__ += ("caller", "id", "deadline", "result", "reply_headers", "siblings", "is_nested")
     DEFAULT_TIMEOUT_S = TIMEOUT_S
 
-    def __init__(self, name, body, timeout):
+    def __init__(self, name, body, timeout, options=None):
         self.name = str.encode(name)
         self.body = body
+        self.options = options
         self.timeout = None if timeout is None else clamp(timeout)
         self.session = self.rejection = self.siblings = None
         self.backoffs = 0
@@ -116,7 +118,35 @@ class Call:
             session.calls[self.id] = self
 
     def write(self, session, timeout):
-        session.send_data(CALL, self.id, self.is_nested, ceil(timeout * 1000), self.name, self.body)
+        name, body = self.name, self.body
+        if options := self.options:
+            if options.is_late():
+                raise self.late_error()
+            name, body = options.encode() + name, (body[0] | OPTIONS, *body[1:])
+        session.send_data(CALL, self.id, self.is_nested, ceil(timeout * 1000), name, body)
+
+    def start_wait_limit(self):
+        options = self.options
+        if options.max_wait < self.timeout:
+            options.start_by = monotonic() + options.max_wait
+            options.timer = self.result.get_loop().call_later(options.max_wait, self.on_wait_limit)
+
+    def on_wait_limit(self):
+        """Only a broker that has the call knows whether it has started."""
+        self.options.start_by = 0  # The loop's timers can be slightly early.
+        if not self.session:
+            fail(self.result, self.late_error())
+
+    def late_error(self):
+        connection = self.caller.connection
+        if not connection.session:
+            return self.unsent_error()
+        cause = f": {self.rejection.message}" if self.rejection else ""
+        return QueenError("service_overloaded", f"the call did not start within max_wait{cause}", 429)
+
+    def unsent_error(self):
+        cause = self.caller.connection.last_error or self.rejection
+        return QueenError("unavailable", f"not sent: {cause.message if cause else 'timeout'}")
 
     def cancel(self):
         # At the deadline, the broker ends the call itself and records a timeout.
@@ -152,7 +182,10 @@ class Call:
         calls_max = max(len(self.session.calls) // 2, FEW_CALLS) if error.code == "overloaded" else inf
         self.detach()
         self.rejection = error
-        self.back_off(calls_max, (monotonic() + self.deadline) / 2)
+        if self.options and self.options.is_late():
+            return fail(self.result, self.late_error())
+        start_by = min(self.deadline, self.options.start_by) if self.options else self.deadline
+        self.back_off(calls_max, (monotonic() + start_by) / 2)
 
     def back_off(self, calls_max, latest):
         self.backoffs += 1
@@ -262,6 +295,8 @@ class Caller:
             call.timeout = call.DEFAULT_TIMEOUT_S
         call.deadline = monotonic() + call.timeout
         self.calls[call] = None
+        if call.options:
+            call.start_wait_limit()
         if call.timeout:
             self.connection.submit(call, call.timeout, len(self.calls) == 1)
         if call.deadline < self.timer.earliest:
@@ -269,6 +304,8 @@ class Caller:
 
     def remove(self, call):
         del self.calls[call]
+        if call.options and call.options.timer:
+            call.options.timer.cancel()
         if call.siblings:
             del call.siblings[call]
         if call.session:
@@ -277,9 +314,4 @@ class Caller:
             self.connection.outbox.pop(call, None)
 
     def expire(self, call):
-        if call.session:
-            error = call.timeout_error()
-        else:
-            cause = self.connection.last_error or call.rejection
-            error = QueenError("unavailable", f"not sent: {cause.message if cause else 'timeout'}")
-        fail(call.result, error)
+        fail(call.result, call.timeout_error() if call.session else call.unsent_error())

@@ -26,7 +26,7 @@ LIBRARY = {"library": "queen-python", "libraryVersion": "0.7.5"}
 # Type, flags, length of the name, id, member, value, and lengths of the headers and the payload.
 HEADER = Struct("<BBHIIIII")
 CALL, REPLY, ERROR, FAILURE, END, CANCEL, RECIPIENTS, CREDIT, PUBLISH, MESSAGE, GAP = range(1, 12)
-JSON, WAIT, BROADCAST, PART, TTL = 1, 2, 4, 8, 16
+JSON, WAIT, BROADCAST, PART, TTL, OPTIONS = 1, 2, 4, 8, 16, 64
 EMPTY_BODY = 0, b"", b""
 
 BYTES_TYPES = bytes, bytearray, memoryview

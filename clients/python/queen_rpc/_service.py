@@ -146,7 +146,7 @@ class Service(SessionConsumer):
         self._call_handler = Handler(handler).call
         self._concurrency = min(concurrency, SLOTS_MAX)
         self._abandon_after = clamp(abandon_after)
-        fields = {"op": "serve", "queue": name, "slots": self._concurrency}
+        fields = {"op": "serve", "queue": name, "slots": self._concurrency, "instance": uuid4().hex}
         if broadcast:
             fields["broadcast"] = uuid4().hex
         super().__init__(connection, fields, label)

@@ -39,8 +39,8 @@ class StreamRequest(Call):
     __slots__ = ("bodies", "has_parts")
     DEFAULT_TIMEOUT_S = STREAM_TIMEOUT_S
 
-    def __init__(self, service, body, timeout):
-        super().__init__(service, body, timeout)
+    def __init__(self, service, body, timeout, options):
+        super().__init__(service, body, timeout, options)
         self.bodies = asyncio.Queue()  # Those of the parts, and then None.
         self.has_parts = False
 

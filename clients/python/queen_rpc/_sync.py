@@ -142,9 +142,19 @@ class SyncClient:
         *,
         headers: Mapping[str, str] | None = None,
         wait_for_responder: bool = False,
+        routing_key: str | None = None,
+        max_wait: float | None = None,
     ) -> Any:
         """See `Client.request`."""
-        reply = self._client.request(service, payload, timeout, headers=headers, wait_for_responder=wait_for_responder)
+        reply = self._client.request(
+            service,
+            payload,
+            timeout,
+            headers=headers,
+            wait_for_responder=wait_for_responder,
+            routing_key=routing_key,
+            max_wait=max_wait,
+        )
         return self._loop.run(reply, effective_timeout(timeout, TIMEOUT_S))
 
     def request_with_headers(
@@ -155,10 +165,18 @@ class SyncClient:
         *,
         headers: Mapping[str, str] | None = None,
         wait_for_responder: bool = False,
+        routing_key: str | None = None,
+        max_wait: float | None = None,
     ) -> "queen_rpc.Reply":
         """See `Client.request_with_headers`."""
         reply = self._client.request_with_headers(
-            service, payload, timeout, headers=headers, wait_for_responder=wait_for_responder
+            service,
+            payload,
+            timeout,
+            headers=headers,
+            wait_for_responder=wait_for_responder,
+            routing_key=routing_key,
+            max_wait=max_wait,
         )
         return self._loop.run(reply, effective_timeout(timeout, TIMEOUT_S))
 
@@ -170,10 +188,18 @@ class SyncClient:
         *,
         headers: Mapping[str, str] | None = None,
         wait_for_responder: bool = False,
+        routing_key: str | None = None,
+        max_wait: float | None = None,
     ) -> Generator[Any, None, None]:
         """See `Client.request_stream`."""
         parts = self._client.request_stream(
-            service, payload, timeout, headers=headers, wait_for_responder=wait_for_responder
+            service,
+            payload,
+            timeout,
+            headers=headers,
+            wait_for_responder=wait_for_responder,
+            routing_key=routing_key,
+            max_wait=max_wait,
         )
         return self._loop.iterate(parts, lambda: effective_timeout(timeout, STREAM_TIMEOUT_S))
 

@@ -28,6 +28,14 @@ def blocking() -> None:
     client.push_many("q", [], timeuot=3)  # type: ignore[call-arg]
     client.ephemeral.push_many("q", [], timeuot=3)  # type: ignore[call-arg]
     client.kv.put("orders", "ada", 1)  # type: ignore[call-arg]
+    client.kv.incr("logins", "ada")  # type: ignore[call-arg]
+    value, version = client.kv.get_with_version("orders", "ada", 0)
+    assert_type(client.kv.put_if_version("orders", "ada", value, version=version, ttl=None), bool)
+    assert_type([entry.key for entry in client.kv.list("orders", "a")], list[str])
+    with client.kv.lock("report", wait=5) as lock:
+        assert_type(lock.token, int)
+    client.request_stream("q", 1, routing_key="ada", max_wait=0.5)
+    client.request_many("q", 1, routing_key="ada")  # type: ignore[call-arg]
     client.subscribe("news", lable=1)  # type: ignore[call-arg]
     client.listen("news", print, on_gap=print, lable=1)  # type: ignore[call-arg]
     with client.subscribe("news") as news:

@@ -27,6 +27,15 @@ job.writes[0].op satisfies string;
 await client.ephemeral.ack("clicks", await client.ephemeral.pop<Order>("clicks", { waitMs: 1000 }));
 await client.ephemeral.work("clicks", (job: EphemeralJob<Order>) => job.payload.total, { concurrency: 1 });
 
+const { value, version } = await client.kv.getWithVersion<Order>("orders", "ada");
+(await client.kv.putIfVersion("orders", "ada", value, { version, ttlMs: Infinity })) satisfies boolean;
+(await client.kv.incr("logins", "ada", { max: 2, ttlMs: 1000 })) satisfies number | undefined;
+for await (const entry of client.kv.list<Order>("orders", "a")) entry.value.total satisfies number;
+(await client.kv.lock("report", (lock) => lock.commit(new Transaction()), { waitMs: 1000 })) satisfies boolean;
+client.requestStream("chat", "hello", { routingKey: "ada", maxWaitMs: 1000 });
+
+// @ts-expect-error: A broadcast has no routing key.
+client.requestMany("chat", "hello", { routingKey: "ada" });
 // @ts-expect-error: The concurrency is required.
 await client.work("payments", pay, {});
 // @ts-expect-error: A key needs a lifetime.

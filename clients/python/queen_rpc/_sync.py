@@ -398,7 +398,7 @@ class SyncLock:
         try:
             # The last attempt can start at the end of the wait, and can need a renewal.
             limit = self._lock._wait + 2 * self._lock._timeout
-            self._loop.run(self._lock._enter(), limit, stalled_code="outcome_unknown")
+            self._loop.run(self._lock._enter(), None if limit == inf else limit, stalled_code="outcome_unknown")
             self.token, self.slot = self._lock.token, self._lock.slot
             return self
         except BaseException:  # An interruption can come after the lock has been acquired.

@@ -31,7 +31,7 @@ pub(crate) struct Accepted {
 impl Accepted {
     pub(crate) async fn start(client: &Client, call: &Call) -> Result<Accepted, Error> {
         let attempts =
-            client.connector.retry(call.deadline, |session| Accepted::attempt(session, call));
+            client.connector.retry_call(call, |session| Accepted::attempt(session, call));
         unless_cancelled(call.cancellation.clone(), attempts).await
     }
 
@@ -114,6 +114,9 @@ impl Client {
         let options = options.into();
         if options.wait_for_responder {
             return Err(Error::invalid("request_many does not support wait_for_responder"));
+        }
+        if options.routing_key.is_some() || options.max_wait.is_some() {
+            return Err(Error::invalid("request_many does not support routing_key or max_wait"));
         }
         let call =
             Call { flags: BROADCAST, ..options.into_call(service, payload, REQUEST_TIMEOUT)? };

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::connection::{Event, Opened};
 use crate::outbox::Outgoing;
-use crate::session::Session;
+use crate::session::{Call, Session};
 use crate::tokens::Renewal;
 use crate::transport::{Broker, Credentials, without_credentials};
 use crate::{Callback, Error, Options, connection};
@@ -120,6 +120,21 @@ impl Connector {
     fn refresh_token_if_due(self: Arc<Self>) {
         if self.renewal.as_ref().is_some_and(|it| it.try_lock().is_ok_and(|it| it.is_due())) {
             tokio::spawn(async move { self.refresh_token().await });
+        }
+    }
+
+    /// Like [`Connector::retry`], but also gives up at the call's wait limit.
+    pub(crate) async fn retry_call<T, F: Future<Output = Result<T, Error>>>(
+        self: &Arc<Self>,
+        call: &Call,
+        attempt: impl Fn(Arc<Session>) -> F,
+    ) -> Result<T, Error> {
+        let start_by = call.options.start_by.filter(|start_by| *start_by < call.deadline);
+        match self.retry(start_by.unwrap_or(call.deadline), attempt).await {
+            Err(Error::Unavailable(_)) if start_by.is_some() && self.state().session.is_some() => {
+                Err(Error::ServiceOverloaded)
+            }
+            outcome => outcome,
         }
     }
 

@@ -36,13 +36,19 @@ impl Content {
     }
 
     /// Writes a frame. The outbox has checked that its lengths fit their fields.
-    pub(crate) async fn write(&self, header: Header, writer: &mut Writer) -> io::Result<()> {
+    pub(crate) async fn write(
+        &self,
+        header: Header,
+        options: &[u8],
+        writer: &mut Writer,
+    ) -> io::Result<()> {
         let flags = header.flags | if self.is_json { JSON } else { 0 };
         writer.append(&Header { flags, ..header }.encode(Lengths {
-            name_bytes: self.name.len() as u16,
+            name_bytes: (options.len() + self.name.len()) as u16,
             headers_bytes: self.headers.len() as u32,
             payload_bytes: self.payload.len() as u32,
         }));
+        writer.append(options);
         writer.append(self.name.as_bytes());
         writer.append(&self.headers);
         writer.write(&self.payload).await

@@ -26,8 +26,8 @@ pub enum Error {
     /// memory for the reply.
     #[error("the broker dropped the reply")]
     ReplyDropped,
-    /// The workers could not have started the call in time, so no handler has run. Sending it again
-    /// at once would add to the overload.
+    /// The workers could not have started the call within its timeout or wait limit, so no handler
+    /// has run. Sending it again at once would add to the overload.
     #[error("the service is overloaded")]
     ServiceOverloaded,
     /// The connection failed after the message was sent, so it may have been processed.

@@ -26,6 +26,7 @@
 //! `docs/reference/sessions.md` the protocol.
 
 mod broadcast;
+mod call_options;
 mod connection;
 mod connector;
 mod control;
@@ -53,13 +54,14 @@ mod websocket;
 mod worker;
 
 use std::env;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::Instant;
 
 pub use broadcast::Replies;
+use call_options::CallOptions;
 use connector::Connector;
 use data::Content;
 pub use error::{Error, HandlerError};
@@ -135,6 +137,14 @@ pub struct RequestOptions {
     pub headers: Headers,
     /// Waits for a responder to start, instead of failing with `no_responders`.
     pub wait_for_responder: bool,
+    /// Calls with the same key, of 1 to 255 bytes, prefer the same worker. It is a hint: a call goes
+    /// to another worker if that one is busy. The handler does not see it, and its calls do not
+    /// inherit it.
+    pub routing_key: Option<String>,
+    /// Fails with [`Error::ServiceOverloaded`] if no worker has started the call by then, or with
+    /// [`Error::Unavailable`] if no broker is reachable. Waiting calls start by the earlier of
+    /// this limit and their timeout, so it also gives priority.
+    pub max_wait: Option<Duration>,
 }
 
 impl From<Duration> for RequestOptions {
@@ -144,6 +154,18 @@ impl From<Duration> for RequestOptions {
 }
 
 impl RequestOptions {
+    /// Sets the [routing key](#structfield.routing_key).
+    #[must_use]
+    pub fn routing_key(self, key: impl Into<String>) -> RequestOptions {
+        RequestOptions { routing_key: Some(key.into()), ..self }
+    }
+
+    /// Sets the [wait limit](#structfield.max_wait).
+    #[must_use]
+    pub fn max_wait(self, limit: Duration) -> RequestOptions {
+        RequestOptions { max_wait: Some(limit), ..self }
+    }
+
     fn into_call(
         mut self,
         service: &str,
@@ -161,6 +183,7 @@ impl RequestOptions {
             kind: data::CALL,
             flags,
             is_nested: Parent::deadline().is_some(),
+            options: CallOptions::new(self.routing_key, self.max_wait)?,
             content: content.into(),
             deadline,
             expires_at: deadline,
@@ -174,6 +197,7 @@ impl RequestOptions {
 pub struct Client {
     connector: Arc<Connector>,
     services: Arc<Services>,
+    wildcard_warning: Arc<Once>,
 }
 
 impl Client {
@@ -206,7 +230,11 @@ impl Client {
         if urls.is_empty() {
             return Err(Error::invalid("expected at least one URL"));
         }
-        Ok(Client { connector: Arc::new(Connector::new(urls, options)?), services: Arc::default() })
+        Ok(Client {
+            connector: Arc::new(Connector::new(urls, options)?),
+            services: Arc::default(),
+            wildcard_warning: Arc::new(Once::new()),
+        })
     }
 
     /// Replaces the bearer token, including that of running services and subscriptions.
@@ -244,12 +272,14 @@ impl Client {
         payload: impl Serialize,
         ttl: Duration,
     ) -> Result<(), Error> {
+        self.warn_about_wildcard(topic);
         let now = Instant::now();
         let content = Content { name: topic.to_owned(), ..Content::json(json::encode(payload)?) };
         let call = Call {
             kind: data::PUBLISH,
             flags: data::TTL,
             is_nested: false,
+            options: CallOptions::default(),
             content: content.into(),
             deadline: now + self.connector.options.publish_timeout.min(DURATION_MAX),
             expires_at: now + ttl.min(DURATION_MAX) + TTL_MARGIN,
@@ -258,8 +288,14 @@ impl Client {
         self.execute(&call).await.map(drop)
     }
 
+    fn warn_about_wildcard(&self, topic: &str) {
+        if let Some(warning) = queen_wire::text::wildcard_warning(topic) {
+            self.wildcard_warning.call_once(|| tracing::warn!("{warning}"));
+        }
+    }
+
     async fn execute(&self, call: &Call) -> Result<Content, Error> {
-        let attempts = self.connector.retry(call.deadline, |session| session.call(call));
+        let attempts = self.connector.retry_call(call, |session| session.call(call));
         unless_cancelled(call.cancellation.clone(), attempts).await
     }
 }

@@ -15,20 +15,29 @@ use crate::websocket::Writer;
 const BATCH_BYTES: usize = 64 * 1024;
 
 pub(crate) enum Outgoing {
-    /// A caller keeps the content, in case it has to send it again.
-    Data(Header, Arc<Content>),
+    Data {
+        header: Header,
+        /// The encoded options of a call, which precede its name.
+        options: Box<[u8]>,
+        /// A caller keeps the content, in case it has to send it again.
+        content: Arc<Content>,
+    },
     /// A control frame or a pong, which has a WebSocket message of its own.
     Message(OpCode, Vec<u8>),
 }
 
 impl Outgoing {
+    pub(crate) fn data(header: Header, content: Arc<Content>) -> Outgoing {
+        Outgoing::Data { header, options: Box::default(), content }
+    }
+
     pub(crate) fn control(frame: &Value) -> Outgoing {
         Outgoing::Message(OpCode::Data(Data::Text), frame.to_string().into())
     }
 
     fn bytes(&self) -> usize {
         match self {
-            Outgoing::Data(_, content) => content.frame_bytes(),
+            Outgoing::Data { options, content, .. } => options.len() + content.frame_bytes(),
             Outgoing::Message(_, payload) => payload.len(),
         }
     }
@@ -55,7 +64,9 @@ impl Outbox {
             let message = format!("the broker accepts messages of up to {limit} bytes");
             return Err(Error::Rejected { status: 413, code: "body_too_large".into(), message });
         }
-        if matches!(frame, Outgoing::Data(_, content) if content.name.len() > u16::MAX.into()) {
+        if let Outgoing::Data { options, content, .. } = frame
+            && options.len() + content.name.len() > u16::MAX.into()
+        {
             return Err(Error::invalid("the name or the error code is too long"));
         }
         Ok(())
@@ -78,7 +89,7 @@ impl Outbox {
         let limit = BATCH_BYTES.min(self.max_message_bytes);
         let mut bytes = 0;
         while let Some(next) = self.frames.pop_front_if(|next| match (batch.first(), &*next) {
-            (Some(Outgoing::Data(..)), Some(frame @ Outgoing::Data(..))) => {
+            (Some(Outgoing::Data { .. }), Some(frame @ Outgoing::Data { .. })) => {
                 bytes + frame.bytes() <= limit
             }
             (first, next) => first.is_none() || next.is_none(),
@@ -95,13 +106,15 @@ impl Outbox {
 /// Writes `batch`, which must have a frame, as one WebSocket message, and empties it.
 pub(crate) async fn write(batch: &mut Vec<Outgoing>, writer: &mut Writer) -> io::Result<()> {
     let opcode = match batch[0] {
-        Outgoing::Data(..) => OpCode::Data(Data::Binary),
+        Outgoing::Data { .. } => OpCode::Data(Data::Binary),
         Outgoing::Message(opcode, _) => opcode,
     };
     writer.begin(opcode, batch.iter().map(Outgoing::bytes).sum());
     for frame in batch.drain(..) {
         match frame {
-            Outgoing::Data(header, content) => content.write(header, writer).await?,
+            Outgoing::Data { header, options, content } => {
+                content.write(header, &options, writer).await?;
+            }
             Outgoing::Message(_, payload) => writer.write(&payload).await?,
         }
     }

@@ -46,7 +46,7 @@ impl Membership {
         let (member, value) = (self.id, credit as u32);
         let header = Header { kind: CREDIT, member, value, ..Header::default() };
         if let Some(session) = self.session.upgrade() {
-            session.0.send(Outgoing::Data(header, Arc::default()));
+            session.0.send(Outgoing::data(header, Arc::default()));
         }
     }
 

@@ -19,11 +19,21 @@ pub struct ServeOptions {
     /// A [blocking handler](crate::Client::serve_blocking) that is still running this long after its
     /// cancellation is logged, and its slot is freed. Default: 60 s.
     pub abandon_after: Duration,
+    /// Determines which [routing keys](crate::RequestOptions::routing_key()) prefer this worker. Set it
+    /// to keep them when a service is closed and served again. It has 1 to 255 bytes, and must differ
+    /// between workers. Default: a random one, which the worker keeps when it reconnects.
+    pub instance: Option<String>,
 }
 
 impl From<usize> for ServeOptions {
     fn from(concurrency: usize) -> ServeOptions {
         let abandon_after = Duration::from_secs(60);
-        ServeOptions { concurrency, broadcast: false, label: Value::Null, abandon_after }
+        ServeOptions {
+            concurrency,
+            broadcast: false,
+            label: Value::Null,
+            abandon_after,
+            instance: None,
+        }
     }
 }

@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::data::{CALL, CANCEL, CREDIT, Content, FAILURE, Frame, Header};
+use crate::call_options::{CallOptions, left_ms};
+use crate::data::{CALL, CANCEL, CREDIT, Content, FAILURE, Frame, Header, OPTIONS};
 use crate::heartbeat::Heartbeat;
 use crate::outbox::{Outbox, Outgoing};
 use crate::parent::Cancellation;
@@ -113,7 +114,7 @@ impl CancelGuard {
     pub(crate) fn give_credit(&self, bytes: usize) {
         if let Some(id) = self.id {
             let header = Header { kind: CREDIT, id, value: bytes as u32, ..Header::default() };
-            self.session.0.send(Outgoing::Data(header, Arc::default()));
+            self.session.0.send(Outgoing::data(header, Arc::default()));
         }
     }
 
@@ -134,7 +135,7 @@ impl Drop for CancelGuard {
             && self.is_call
         {
             let header = Header { kind: CANCEL, id, ..Header::default() };
-            shared.push(&mut state, Outgoing::Data(header, Arc::default()));
+            shared.push(&mut state, Outgoing::data(header, Arc::default()));
         }
     }
 }
@@ -145,6 +146,7 @@ pub(crate) struct Call {
     pub(crate) flags: u8,
     /// A handler has made the call, so a stopping broker still starts it.
     pub(crate) is_nested: bool,
+    pub(crate) options: CallOptions,
     pub(crate) content: Arc<Content>,
     pub(crate) deadline: Instant,
     /// When the broker may drop it: the deadline of a call, or the end of a message's TTL.
@@ -164,14 +166,14 @@ impl Session {
         call: &Call,
         waiter: Waiter,
     ) -> Result<CancelGuard, Error> {
-        // Rounded up, so that the handler is not cancelled while the caller still waits.
-        let left_ms = (call.expires_at - Instant::now()).as_millis() + 1;
-        let value = left_ms.min(DURATION_MAX.as_millis()) as u32;
+        let value = left_ms(call.expires_at);
+        let options = call.options.encode();
+        let flags = call.flags | if options.is_empty() { 0 } else { OPTIONS };
         let mut state = self.0.state();
         let id = state.next_id();
         let member = call.is_nested.into();
-        let header = Header { kind: call.kind, flags: call.flags, id, member, value };
-        let frame = Outgoing::Data(header, Arc::clone(&call.content));
+        let header = Header { kind: call.kind, flags, id, member, value };
+        let frame = Outgoing::Data { header, options, content: Arc::clone(&call.content) };
         self.0.submit(&mut state, id, frame, call.deadline, waiter)?;
         drop(state);
         Ok(CancelGuard { session: self, id: Some(id), is_call: true })
@@ -280,7 +282,7 @@ impl Shared {
 
     /// Queues a data frame that has no outcome, unless it is too large.
     pub(crate) fn send_checked(&self, header: Header, content: Content) -> Result<(), Error> {
-        let frame = Outgoing::Data(header, Arc::new(content));
+        let frame = Outgoing::data(header, Arc::new(content));
         let mut state = self.state();
         state.outbox.check(&frame)?;
         self.push(&mut state, frame);
@@ -290,7 +292,7 @@ impl Shared {
     /// Queues the answer to a worker's call, unless it is too large.
     pub(crate) fn answer(&self, call: Header, kind: u8, content: Content) -> Result<(), Error> {
         let header = Header { kind, id: call.id, member: call.member, ..Header::default() };
-        let frame = Outgoing::Data(header, Arc::new(content));
+        let frame = Outgoing::data(header, Arc::new(content));
         let mut state = self.state();
         state.outbox.check(&frame)?;
         if !state.handlers.is_empty() {

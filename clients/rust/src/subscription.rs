@@ -82,6 +82,8 @@ impl Client {
     /// Returns once the subscriber is registered. Each later message is then delivered, in the
     /// order of its partition, or covered by an [`Event::Gap`].
     ///
+    /// There are no wildcards. The client logs a warning for its first name such as `orders.*`.
+    ///
     /// # Errors
     /// As for [`Client::serve`], which also waits for a broker in the same way.
     pub async fn subscribe(&self, topic: &str) -> Result<Subscription, Error> {
@@ -94,6 +96,7 @@ impl Client {
         topic: &str,
         label: impl Serialize,
     ) -> Result<Subscription, Error> {
+        self.warn_about_wildcard(topic);
         let label: Value = serde_json::from_slice(&json::encode(label)?).map_err(Error::invalid)?;
         Subscription::start(self, json!({"op": "subscribe", "queue": topic, "label": label})).await
     }
@@ -101,6 +104,7 @@ impl Client {
     /// Like [`Client::subscribe`], but leaves the ephemeral queue of that name as it would be without
     /// the subscription: pushes stay for its consumers, and it is deleted when it is unused.
     pub async fn observe(&self, queue: &str) -> Result<Subscription, Error> {
+        self.warn_about_wildcard(queue);
         Subscription::start(self, json!({"op": "subscribe", "queue": queue, "observe": true})).await
     }
 }

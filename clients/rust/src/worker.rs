@@ -73,11 +73,13 @@ struct State {
 
 impl Worker {
     pub(crate) fn new(service: &str, handler: Handler, mut options: ServeOptions) -> Worker {
+        let random_name = || format!("{:032x}", rand::random::<u128>());
         options.concurrency = options.concurrency.min(SLOTS_MAX);
+        options.instance.get_or_insert_with(random_name);
         Worker {
             service: service.to_owned(),
             handler,
-            secret: options.broadcast.then(|| format!("{:032x}", rand::random::<u128>())),
+            secret: options.broadcast.then(random_name),
             slots: Arc::new(Semaphore::new(options.concurrency)),
             options,
             is_slow: AtomicBool::new(false),
@@ -170,13 +172,13 @@ impl Consumer for Worker {
     }
 
     fn register(&self, attempt: u64, send: impl FnOnce(Value) -> Option<Membership>) {
-        let ServeOptions { concurrency, label, .. } = &self.options;
+        let ServeOptions { concurrency, label, instance, .. } = &self.options;
         let mut state = self.state();
         state.attempt = attempt;
         state.inherited_jobs = state.jobs;
         state.busy = state.jobs.min(*concurrency);
         state.membership = send(json!({"op": "serve", "queue": self.service, "slots": concurrency,
-            "busy": state.busy, "broadcast": self.secret, "label": label}));
+            "busy": state.busy, "broadcast": self.secret, "label": label, "instance": instance}));
     }
 
     fn deliver(self: &Arc<Self>, attempt: u64, session: &Arc<Session>, frame: Frame) {

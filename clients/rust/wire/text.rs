@@ -1,4 +1,5 @@
-//! Text as editors and shells save it. It is always UTF-8, and no other encoding is detected.
+//! Text as people type it, and as editors and shells save it. It is always UTF-8, and no other
+//! encoding is detected.
 
 use std::ops::{Index, RangeFrom};
 
@@ -17,4 +18,12 @@ where
 /// Returns a single value, such as a token, without a byte order mark or surrounding white space.
 pub fn trim(text: &str) -> &str {
     without_bom(text).trim()
+}
+
+/// Returns a warning if a segment of `topic` would be a wildcard in NATS or Redis.
+pub fn wildcard_warning(topic: &str) -> Option<String> {
+    let mut segments = topic.as_bytes().split(|byte| matches!(byte, b'.' | b':' | b'/'));
+    segments.any(|segment| matches!(segment, b"*" | b">")).then(|| {
+        format!("there are no wildcards, so the topic {topic:?} matches only that exact name")
+    })
 }

@@ -612,6 +612,7 @@ fn options_of(command: &Command) -> RequestOptions {
         timeout: Some(Duration::from_millis(command.timeout_ms)),
         headers: command.headers.clone().unwrap_or_default(),
         wait_for_responder: command.wait_for_responder,
+        ..RequestOptions::default()
     }
 }
 

@@ -12,6 +12,7 @@ mod networks;
 mod outages;
 mod protocol;
 mod rust_defaults;
+mod rust_routing;
 mod scatter_gather;
 mod scopes;
 mod slots;

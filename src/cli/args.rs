@@ -295,6 +295,12 @@ pub(super) struct RequestArgs {
     /// How long to wait for the whole reply
     #[arg(long, default_value = "5s", value_parser = duration)]
     pub timeout: Duration,
+    /// Fail if no worker has started the call by then; a shorter limit also starts it sooner
+    #[arg(long, value_parser = duration)]
+    pub max_wait: Option<Duration>,
+    /// Prefer the same worker for all calls with this key
+    #[arg(long, value_name = "KEY")]
+    pub routing_key: Option<String>,
     /// Wait until the timeout if the service has no worker
     #[arg(long)]
     pub wait: bool,

@@ -9,7 +9,7 @@ use super::args::Options;
 use super::client::{Client, escape};
 use super::json::elements;
 use super::output::group_label;
-use super::{CliError, CliResult};
+use super::{CliError, CliResult, activity};
 use queen_types::{TenantId, closest_name};
 
 /// A hint is optional, so a slow database must not delay the command for long.
@@ -46,6 +46,16 @@ pub(super) fn is_only_in_other_class(options: &Options, queue: &str, is_ephemera
     // This order avoids a database query if the command uses the right class.
     has_ephemeral_queue(&client, queue).is_ok_and(|exists| exists != is_ephemeral)
         && has_durable_queue(&client, queue).unwrap_or(false) == is_ephemeral
+}
+
+/// Whether `name` is known to have workers or recent calls.
+pub(super) fn is_service(options: Options, name: &str) -> bool {
+    let client = Client::with_timeout(options, HINT_TIMEOUT);
+    let is_worker = |member: &Value| member["kind"] != "subscriber";
+    // The snapshot lacks a worker that has just started, and a scoped token cannot list members.
+    let page = client.get::<Value>(&format!("ephemeral/queues/{}/members", escape(name)));
+    page.is_ok_and(|page| elements(&page["members"]).iter().any(is_worker))
+        || activity::service(&client, name).is_ok_and(|found| !found.rows().is_empty())
 }
 
 pub(super) fn require_durable_queue(client: &Client, queue: &str) -> CliResult {

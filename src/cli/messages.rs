@@ -4,10 +4,12 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::iter::zip;
+use std::thread;
 use std::time::Duration;
 
 use queen_rpc::{Event, Payload};
 use queen_types::limits::POP_PARTITIONS_MAX;
+use queen_wire::text::wildcard_warning;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -17,7 +19,7 @@ use super::client::{Client, escape, register};
 use super::input::JsonLines;
 use super::json::elements;
 use super::signals::Signals;
-use super::{CliError, CliResult, output};
+use super::{CliError, CliResult, lookup, output};
 
 const FETCH_PARTITIONS_MAX: usize = 256;
 const TAIL_INTERVAL: Duration = Duration::from_millis(250);
@@ -152,6 +154,7 @@ pub(super) fn push(client: &Client, args: &PushArgs, signals: &Signals) -> CliRe
 }
 
 pub(super) fn publish(client: &Client, args: &PublishArgs, signals: &Signals) -> CliResult {
+    warn_about_wildcard(&args.topic);
     send_input(client, &args.topic, Destination::Subscribers, args.payload.as_slice(), signals)
 }
 
@@ -205,12 +208,35 @@ pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {
                 .to_owned(),
         ));
     }
+    warn_about_wildcard(&args.queue);
     client.with_session(async |session| {
-        print_subscription(client, register(session.observe(&args.queue)).await?, args.count).await
+        let subscription = register(session.observe(&args.queue)).await?;
+        warn_if_service(client, &args.queue);
+        print_subscription(client, subscription, args.count).await
     })
 }
 
+/// Checks on a thread, so that a slow lookup delays no message. A queue can have the same name.
+fn warn_if_service(client: &Client, name: &str) {
+    let (options, name) = (client.options.clone(), name.to_owned());
+    thread::spawn(move || {
+        if lookup::is_service(options, &name) {
+            output::warn(format!(
+                "warning: {name} is a service, and calls are not messages, so `tail` does not show \
+                 them; see `queen services {name}`"
+            ));
+        }
+    });
+}
+
+fn warn_about_wildcard(topic: &str) {
+    if let Some(warning) = wildcard_warning(topic) {
+        output::warn(format!("warning: {warning}"));
+    }
+}
+
 pub(super) fn subscribe(client: &Client, topic: &str, count: Option<usize>) -> CliResult {
+    warn_about_wildcard(topic);
     client.with_session(async |session| {
         print_subscription(client, register(session.subscribe(topic)).await?, count).await
     })
@@ -286,7 +312,7 @@ fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult 
             }
         }
         #[expect(clippy::disallowed_methods, reason = "polls for changed partitions")]
-        std::thread::sleep(TAIL_INTERVAL);
+        thread::sleep(TAIL_INTERVAL);
     }
     Ok(())
 }

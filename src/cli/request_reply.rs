@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use queen_rpc::Payload;
-use serde_json::json;
+use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,6 +20,21 @@ const SLOTS_REQUIRED: &str = "--http needs --slots: the number of requests that 
     really handle at once, such as its threads, its database connections, or its cores for \
     CPU-bound work. A higher number defeats overload protection";
 
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct RequestBody<'a> {
+    queue: &'a str,
+    payload: &'a RawValue,
+    timeout_ms: u128,
+    wait_for_responder: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_wait_ms: Option<u128>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    routing_key: Option<&'a str>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    headers: BTreeMap<&'a str, String>,
+}
+
 /// Prints the payload of the reply, or of each part as it arrives. A binary one is a base64 string.
 pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
     let mut headers = BTreeMap::<&str, String>::new();
@@ -28,18 +43,15 @@ pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
         let append = |list: &mut String| *list += &format!(", {value}");
         headers.entry(name).and_modify(append).or_insert_with(|| value.clone());
     }
-    let headers = if headers.is_empty() {
-        String::new()
-    } else {
-        format!(r#","headers":{}"#, json!(headers))
-    };
-    let body = format!(
-        r#"{{"queue":{},"payload":{},"timeoutMs":{},"waitForResponder":{}{headers}}}"#,
-        json!(args.service),
-        args.payload,
-        args.timeout.as_millis(),
-        args.wait
-    );
+    let body = serde_json::to_string(&RequestBody {
+        queue: &args.service,
+        payload: &args.payload,
+        timeout_ms: args.timeout.as_millis(),
+        wait_for_responder: args.wait,
+        max_wait_ms: args.max_wait.map(|limit| limit.as_millis()),
+        routing_key: args.routing_key.as_deref(),
+        headers,
+    })?;
     let lines = client.post_for_events("ephemeral/request", body).map_err(|err| match err {
         CliError::Unavailable(text) => {
             CliError::Unavailable(text.replace("set waitForResponder", "use --wait"))

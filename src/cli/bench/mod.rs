@@ -85,6 +85,12 @@ pub(super) struct BenchArgs {
     /// For request: the timeout of a call
     #[arg(long, default_value = "10s", value_parser = bounded_duration)]
     timeout: Duration,
+    /// For request: how long a call may wait for a worker [default: --timeout]
+    #[arg(long, value_parser = bounded_duration)]
+    max_wait: Option<Duration>,
+    /// For request: give each call one of this many routing keys, at random [default: no key]
+    #[arg(long, value_name = "N", value_parser = count(1_000_000_000))]
+    routing_keys: Option<usize>,
     /// For fan-out: subscribers per topic
     #[arg(long, default_value = "8", value_parser = count(1024))]
     subscribers: usize,

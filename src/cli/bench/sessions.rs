@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use queen_rpc::{Client, Error, Event, Subscription};
+use queen_rpc::{Client, Error, Event, RequestOptions, Subscription};
 use serde_json::value::RawValue;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
@@ -146,7 +146,8 @@ struct Sender {
     client: Client,
     queues: Vec<String>,
     sent: AtomicUsize,
-    call_timeout: Duration,
+    call_options: RequestOptions,
+    routing_keys: Option<usize>,
     /// 0 for the `request` workload.
     subscribers: usize,
     deliveries: Deliveries,
@@ -194,9 +195,15 @@ impl Sender {
         let client = new_client()?;
         // Opens the session before the measurement starts.
         client.members(&queues[0]).await?;
-        let sent = AtomicUsize::new(0);
-        let call_timeout = args.timeout;
-        Ok(Sender { client, queues: queues.to_vec(), sent, call_timeout, subscribers, deliveries })
+        Ok(Sender {
+            client,
+            queues: queues.to_vec(),
+            sent: AtomicUsize::new(0),
+            call_options: RequestOptions { max_wait: args.max_wait, ..args.timeout.into() },
+            routing_keys: args.routing_keys,
+            subscribers,
+            deliveries,
+        })
     }
 
     async fn send(&self, payload: Box<RawValue>) -> Result<(), Failure> {
@@ -212,7 +219,9 @@ impl Sender {
     }
 
     async fn request(&self, queue: &str, payload: &RawValue) -> Result<(), Failure> {
-        let reply: Box<RawValue> = self.client.request(queue, payload, self.call_timeout).await?;
+        let routing_key = self.routing_keys.map(|count| fastrand::usize(..count).to_string());
+        let options = RequestOptions { routing_key, ..self.call_options.clone() };
+        let reply: Box<RawValue> = self.client.request(queue, payload, options).await?;
         if reply.get() != payload.get() {
             return Err(Failure::new("wrong_reply", "a reply differs from its request"));
         }

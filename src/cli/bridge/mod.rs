@@ -16,6 +16,7 @@ use std::sync::Arc;
 use hyper::Uri;
 use queen_rpc::{Client, Payload, Request, ServeOptions};
 use tracing::{info, warn};
+use uuid::Uuid;
 
 use self::connection::ABANDON_AFTER;
 pub(super) use self::response::EventData;
@@ -50,8 +51,13 @@ pub(super) async fn serve(
             }
         }
     };
-    let options =
-        ServeOptions { label: label(url).into(), abandon_after: ABANDON_AFTER, ..slots.into() };
+    let options = ServeOptions {
+        label: label(url).into(),
+        abandon_after: ABANDON_AFTER,
+        // After an outage, the target gets its own routing keys back, and takes none from others.
+        instance: Some(Uuid::new_v4().to_string()),
+        ..slots.into()
+    };
     if let Err(error) = target.probe().await {
         warn!(service = name, %error, "the target is down; not serving");
         target.wait_until_up().await;

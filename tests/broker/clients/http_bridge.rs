@@ -526,6 +526,34 @@ fn serves_only_while_the_target_is_up() {
     }
 }
 
+#[test]
+fn target_keeps_its_routing_keys_through_an_outage() {
+    let mut fixture = Fixture::new();
+    let other = fixture.caller.serve(&fixture.queue, |()| async { Ok::<_, Error>(()) }, 2);
+    let _other = fixture.runtime.block_on(other).unwrap();
+    let is_forwarded = |fixture: &Fixture, key: u32| {
+        let (caller, queue) = (fixture.caller.clone(), fixture.queue.clone());
+        let options = RequestOptions::from(TIMEOUT).routing_key(key.to_string());
+        let call: Call =
+            fixture.runtime.spawn(async move { caller.request(&queue, (), options).await });
+        eventually("the call has a reply", || {
+            fixture.requests.1.try_iter().for_each(|request| request.respond(OK, "true"));
+            call.is_finished()
+        });
+        matches!(fixture.reply(call).payload, Payload::Json(json) if json.get() == "true")
+    };
+    let forwarded_keys = |fixture: &Fixture| {
+        fixture.wait_for_workers(2);
+        Vec::from_iter((0..40).filter(|&key| is_forwarded(fixture, key)))
+    };
+    let expected = forwarded_keys(&fixture);
+    assert!(!expected.is_empty());
+    fixture.stop_target();
+    fixture.wait_for_workers(1);
+    fixture.start_target();
+    assert_eq!(forwarded_keys(&fixture), expected);
+}
+
 /// Node.js stops this way, and exits only when its last connection has closed.
 #[test]
 fn target_that_stops_listening_is_down_despite_open_connections() {

@@ -5,6 +5,7 @@ mod buffered_push;
 mod cli;
 mod cli_backup;
 mod cli_bench;
+mod cli_calls;
 mod cli_input;
 mod cli_kills;
 mod cli_operations;

@@ -13,8 +13,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PARTS = (
-    "load isolation clients payloads tls polling relay grpc topics queues cycles http replay scaling durable jobs"
-    " bullmq memory"
+    "load isolation keys clients payloads tls polling relay grpc topics queues cycles http replay scaling durable"
+    " jobs bullmq memory"
 ).split()
 # Follows the version of a build that has changes since that release.
 UNRELEASED = "+dev"
@@ -44,6 +44,7 @@ MEASURES = {
     "requests/s": "Requests",
     "capacity used, %": "Goodput",
     "calls that succeed, %": "Calls that succeed",
+    "cache hits, %": "Cache hits",
     "server CPU per round trip, us": "Server CPU per call",
     "server CPU per delivery, us": "Server CPU per delivery",
     "server CPU per push, us": "Server CPU per push",
@@ -510,7 +511,7 @@ def benchmark_sections(parts, rows, versions):
             peers, builds = replay_tables(results["rows"])
             sections[part] = [f"{describe_rounds(results)} {caption}", peers]
             sections["builds"] = [builds]
-        elif part == "scaling":
+        elif part in ("keys", "scaling"):
             sections[part] = [describe_rounds(results), reference_table(results["rows"])]
         elif timed := [row for row in results["rows"] if row["metric"] in MEASURES]:
             sections[part] = [describe_rounds(results), comparison_table(timed, versions)]

@@ -154,6 +154,7 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
         install(venv, requirements, [sys.executable, "-m", "venv", venv], pip)
         commands["Python"] = [venv / "bin/python", directory / "request_reply.py"]
         commands["Python jobs"] = [venv / "bin/python", directory / "jobs.py"]
+        commands["Python keys"] = [venv / "bin/python", directory / "routing_keys.py"]
         commands["Python backlog"] = [venv / "bin/python", directory / "backlog.py"]
     if "JavaScript" in languages:
         npm = "npm install --loglevel=error --no-package-lock --no-audit --no-fund --omit=dev --include=optional"
@@ -499,6 +500,9 @@ def queen_systems(broker, clients, data_dir):
     def with_worker(name):
         return DurableQueen(broker, {"Python": [*clients.get("Python jobs", []), name]}, data_dir)
 
+    def with_caller(variant):
+        return Queen(broker, {"Python": [*clients.get("Python keys", []), variant]})
+
     def with_backlog(python_library):
         python = [*clients.get("Python backlog", []), python_library]
         javascript = [*clients.get("JavaScript backlog", []), "queen"]
@@ -510,6 +514,8 @@ def queen_systems(broker, clients, data_dir):
         "queen-tls": Queen(broker, clients, tls, "https"),
         "queen-no-linger": Queen(broker, clients, {"QUEEN_EPHEMERAL_LINGER_S": "0"}),
         "queen-large": Queen(broker, clients, {f"QUEEN_EPHEMERAL_{limit}": str(1 << 31) for limit in limits}),
+        "queen-keys": with_caller("keys"),
+        "queen-no-keys": with_caller("no-keys"),
         "queen-sharded": Brokers(broker, clients, [SCALING_CPUS]),
         "separate-brokers": Brokers(broker, clients, [[cpu] for cpu in SCALING_CPUS]),
         "queen-crossing": TwoShards(broker, clients, [CPUS], crosses=True),

@@ -39,6 +39,7 @@ REQUEST_CPU = "server CPU per request, us"
 FRAMES = "frames between cores per round trip"
 CAPACITY = "capacity used, %"
 SUCCESSES = "calls that succeed, %"
+CACHE_HITS = "cache hits, %"
 BACKGROUND = "background deliveries/s"
 BYTES = "bytes"
 MEMORY = "RSS, KiB"
@@ -183,6 +184,15 @@ def broken_worker(run):
         run.client("count-successes", server.url(), 500) as client,
     ):
         return {SUCCESSES: float(run.read_line(client))}
+
+
+def cached_calls(run):
+    with (
+        run.system.start() as server,
+        run.waiting("serve", server.url(), 8),
+        run.client("call", server.url(), 1000) as client,
+    ):
+        return percentiles(run.read_latencies(client)[0]) | {CACHE_HITS: float(run.read_line(client))}
 
 
 def calls_beside_fan_out(run):
@@ -467,6 +477,17 @@ WORKLOADS = {
         calls("one broken worker of 8", broken_worker, [SUCCESSES]),
         # The last metric is not published. It shows whether both servers had the same load.
         calls("1,000 calls/s beside fan-out", calls_beside_fan_out, [P50, P99, BACKGROUND]),
+    ],
+    "keys": [
+        Workload(
+            "routing keys, a cache halves the handler's time",
+            cached_calls,
+            [CACHE_HITS, P50, P99],
+            {"Without keys": "queen-no-keys"},
+            queen="queen-keys",
+            language="Python",
+            duration_factor=2,
+        ),
     ],
     "clients": [
         *closed_loops("Rust"),

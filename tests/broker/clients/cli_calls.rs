@@ -44,7 +44,7 @@ fn wait_limit_ends_a_call_that_has_not_started() {
     caller.call(Frame::call("q", 0));
     worker.next_call();
     Shell::at(&broker).run(&[
-        ("request q 1 --timeout 1m --max-wait 50ms", 5, "503"),
+        ("request q 1 --timeout 1m --max-wait 50ms", 5, "could not start the call in time"),
         ("request q 1 --max-wait 0s", 2, "maxWaitMs"),
     ]);
 }

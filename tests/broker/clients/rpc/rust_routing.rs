@@ -136,7 +136,7 @@ fn retries_keep_the_key_and_do_not_extend_the_wait_limit() {
         });
         let (mut session, _) = fake.accept();
         let mut previous_ms = u32::MAX;
-        for (status, code) in TEMPORARY_ERRORS.into_iter().chain([(503, "service_overloaded")]) {
+        for (status, code) in TEMPORARY_ERRORS.into_iter().chain([(429, "service_overloaded")]) {
             let (call, max_wait_ms, name) = read_call(&mut session);
             assert_eq!(name, "\u{2}éq".as_bytes());
             assert!((1..previous_ms).contains(&max_wait_ms), "{max_wait_ms} after {previous_ms}");

@@ -99,7 +99,7 @@ class Soak:
             "http": [*python, sources / "tests/soak/jobs.py"],
             "patterns": [*python, sources / "tests/soak/patterns.py"],
             "caches": [*python, sources / "tests/soak/caches.py"],
-            "deploys": [*python, ROOT / "tests/soak/deploys.py"],
+            "deploys": [*python, sources / "tests/soak/deploys.py"],
         }
 
     def elapsed_s(self):
@@ -147,7 +147,7 @@ class Soak:
         return name
 
     def start_watched_client(self, language):
-        lanes = OTHER_LANES.get(language.removeprefix("old_"), LIBRARY_LANES)
+        lanes = OTHER_LANES.get(language.removeprefix("new_"), LIBRARY_LANES)
         self.checker.progress[self.start_client(language)] = dict.fromkeys(lanes, time.monotonic())
 
     def wait_for_exit(self, name, process):
@@ -420,7 +420,10 @@ class Soak:
 
 
 class RollingUpgrade(Soak):
-    """Upgrades the brokers, restarts them and goes back, with clients of both releases. Nothing is killed, so no call may fail."""
+    """Upgrades the brokers, restarts them and goes back. Nothing is killed, so no call may fail.
+
+    The old libraries run throughout. The new ones need new brokers, so they run only during the restart.
+    """
 
     def client_commands(self, sources, rust_client):
         commands = super().client_commands(sources, rust_client)
@@ -453,19 +456,26 @@ class RollingUpgrade(Soak):
                 yield 0.2
             yield 0
 
+    def restart_with_new_libraries(self):
+        commands = self.client_commands(ROOT, self.options.rust_client)
+        # One of each suffices.
+        del commands["caches"], commands["deploys"]
+        for language, command in commands.items():
+            self.commands[f"new_{language}"] = command
+            self.start_watched_client(f"new_{language}")
+        yield from self.wait_for_progress()
+        yield from self.roll_brokers(self.options.broker)
+        yield from self.stop_clients([name for name in self.clients if name.startswith("new_")])
+
     def run(self):
         options = self.options
-        old_clients = self.client_commands(options.old_sources, options.old_rust_client)
-        # One of each suffices.
-        del old_clients["caches"], old_clients["deploys"]
-        self.commands |= {f"old_{language}": command for language, command in old_clients.items()}
+        self.commands = self.client_commands(options.old_sources, options.old_rust_client)
         self.executable = options.old_broker
         for step in [
             self.start_all(clients_per_language=1),
             self.wait_for_progress(),
             self.roll_brokers(options.broker),
-            # In this round, all brokers run the new release.
-            self.roll_brokers(options.broker),
+            self.restart_with_new_libraries(),
             self.roll_brokers(options.old_broker),
             self.stop_all(),
         ]:

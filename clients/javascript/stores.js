@@ -35,9 +35,7 @@ export function keyValueStore(http) {
     putIfAbsent: put("putIfAbsent", keyOptions),
     putIfVersion: put("putIfVersion", versionOptions),
     async incr(namespace, key, options) {
-      // The broker must refuse an unsafe sum, because an error here would hide that it was stored.
-      const fields = { op: "incr", namespace, key, min: Number.MIN_SAFE_INTEGER, max: Number.MAX_SAFE_INTEGER };
-      const { applied, value, reason } = await write(fields, incrOptions, options);
+      const { applied, value, reason } = await write({ op: "incr", namespace, key }, incrOptions, options);
       if (applied) return value;
       if (reason === "limit" && (options.min ?? options.max ?? null) !== null) return undefined;
       throw new QueenError("kv_precondition", `cannot add to "${key}": ${INCR_FAILURES[reason]}`);

@@ -11,6 +11,8 @@ const PUSH_OPTIONS = { partition: STRING, key: STRING, ttlMs: DURATION };
 const TIMER_OPTIONS = { ...PUSH_OPTIONS, delayMs: DURATION };
 const INCR_OPTIONS = { delta: NUMBER, min: NUMBER, max: NUMBER };
 const VERSION = { expected: "an integer that is 0 or more", accepts: (n) => Number.isSafeInteger(n) && n >= 0 };
+// The broker must refuse an unsafe sum, because JavaScript could not read it once it is stored.
+const SUM_MAX = Number.MAX_SAFE_INTEGER;
 const KV_WRITES = ["put", "putIfAbsent", "delete", "incr"];
 // With this many, a job rarely waits for a failing one. A partition for each job would slow every failover.
 const HASHED_PARTITIONS = 16_384;
@@ -63,7 +65,7 @@ export function encodeKv({ op, namespace: ns, key, value = null, ttlMs, operatio
   if (op === "delete") return { op, ns, key };
   const lifetime = ttlMs === undefined ? { forever: true } : { ttlSeconds: Math.ceil(ttlMs / 1000) };
   if (op === "putIfVersion") return { op: "put", ns, key, value, expect: version, ...lifetime };
-  if (op === "incr") return { op, ns, key, delta: delta ?? 1, min, max, ...lifetime };
+  if (op === "incr") return { op, ns, key, delta: delta ?? 1, min: min ?? -SUM_MAX, max: max ?? SUM_MAX, ...lifetime };
   if (op !== "once") return { op, ns, key, value, ...lifetime };
   // The value shows whether an existing marker is from an earlier attempt of the same commit.
   return { op: "putIfAbsent", ns, key, value: randomId(), required: true, ...lifetime };

@@ -27,6 +27,14 @@ def test_counter_needs_a_lifetime_and_a_number_that_fits(client, broker, name):
         assert broker.value(name, "key") == value
 
 
+@pytest.mark.parametrize("connect", ["javascript"], indirect=True)
+def test_javascript_stores_no_sum_that_it_cannot_read(client, broker, name):
+    largest = client.kv.incr(name, "key", delta=2**53 - 1, ttl=TTL_S)
+    with pytest.raises(RemoteError, match="^kv_precondition"):
+        client.commit(Writes().incr(name, "key", ttl=TTL_S))
+    assert broker.value(name, "key") == largest
+
+
 def test_incr_whose_response_is_lost_counts_once(client, broker, proxy, name):
     proxy.lose_response("/kv")
     with pytest.raises(RemoteError, match="^outcome_unknown"):

@@ -18,6 +18,7 @@ const UNAVAILABLE_CODES = ["unavailable", "durable_unavailable", "ephemeral_unav
 const OUTAGE_CODES = [...UNAVAILABLE_CODES, "outcome_unknown", "too_many_connections"];
 
 export const isOutage = ({ code }) => OUTAGE_CODES.includes(code);
+export const isTransient = (error) => isOutage(error) || TRANSIENT_CODES.has(error.code);
 
 /** A `URL` removes dot segments from its path, even if they are percent-encoded. */
 export const isSegment = (name) => typeof name === "string" && !/^\.{0,2}$/.test(name);
@@ -164,8 +165,7 @@ export class Http {
         if (error.code === "outcome_unknown") history.unknown = error;
         if (read) error.read = read;
         const delayMs = backoff.nextMs();
-        const isTransient = isOutage(error) || TRANSIENT_CODES.has(error.code);
-        const isRepeated = shouldRetry?.(error) ?? (isTransient && (canResend || !history.unknown));
+        const isRepeated = shouldRetry?.(error) ?? (isTransient(error) && (canResend || !history.unknown));
         const hasTime = performance.now() + delayMs + RETRY_TIME_MIN_MS < deadline;
         if (!isRepeated || !hasTime) throw shouldRetry ? error : (history.unknown ?? error);
         await sleep(delayMs, request.signals);

@@ -4,6 +4,7 @@
 // Each lock has a random owner, by which the broker recognizes a repeated request.
 
 import { QueenError } from "./errors.js";
+import { isTransient } from "./http.js";
 import { randomId } from "./platform.js";
 import { backoffMs, sleep, within } from "./timers.js";
 import { commit, writesOf } from "./transactions.js";
@@ -12,7 +13,7 @@ const TTL_MS = 30_000;
 const TIMEOUT_MS = 10_000;
 const RENEWALS_PER_TTL = 3;
 
-/** @typedef {{ token: number, slot: number, guard: object }} Grant */
+/** @typedef {{ token: number, slot: number, guard: object, already?: boolean }} Grant */
 
 export class LockHolder {
   #http;
@@ -140,31 +141,42 @@ export class LockHolder {
 
   async #acquire() {
     const deadline = performance.now() + this.#waitMs;
-    const ttlMs = this.#ttlSeconds * 1000;
     for (let attempt = 1; ; attempt++) {
-      const sentAt = performance.now();
-      await this.#tryAcquire();
-      if (this.#grant && performance.now() - sentAt < ttlMs / RENEWALS_PER_TTL) {
-        this.#expiresAt = sentAt + ttlMs;
-        return this.#grant;
+      let outage;
+      try {
+        const grant = await this.#acquireFullTtl();
+        if (grant) return grant;
+      } catch (error) {
+        if (!(error instanceof QueenError && isTransient(error))) throw error;
+        outage = error;
       }
-      // The grant may be from the start of a slow request, and then has little time left.
-      if (this.#grant && (await this.#renew(this.#timeoutMs))) return this.#grant;
-      this.#grant = null;
       const leftMs = deadline - performance.now();
       if (leftMs <= 0 || !(await this.#sleep(Math.min(backoffMs(attempt), leftMs)))) {
-        throw new QueenError("lock_held", `the lock "${this.#name}" is held; pass a longer waitMs to wait for it`);
+        throw outage ?? new QueenError("lock_held", `the lock "${this.#name}" is held; pass a longer waitMs`);
       }
     }
+  }
+
+  async #acquireFullTtl() {
+    const ttlMs = this.#ttlSeconds * 1000;
+    const sentAt = performance.now();
+    await this.#tryAcquire();
+    if (!this.#grant) return null;
+    // The grant of an earlier or a slow request may have little time left.
+    const isFresh = !this.#grant.already && performance.now() - sentAt < ttlMs / RENEWALS_PER_TTL;
+    if (isFresh) this.#expiresAt = sentAt + ttlMs;
+    else if (!(await this.#renew(this.#timeoutMs))) this.#grant = null;
+    return this.#grant;
   }
 
   async #tryAcquire() {
     const fields = { ttlSeconds: this.#ttlSeconds, limit: this.#limit };
     const result = await this.#send("acquire", this.#timeoutMs, fields).catch((error) => {
-      this.#mayBeHeld = error.code === "outcome_unknown";
+      this.#mayBeHeld ||= error.code === "outcome_unknown";
       throw error;
     });
     this.#grant = result.acquired ? result : null;
+    this.#mayBeHeld = false;
   }
 
   /** Renews the lock until the callback has ended. */

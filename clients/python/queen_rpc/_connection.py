@@ -24,6 +24,8 @@ from ._transport import release_descriptor
 CONNECT_TIMEOUT_MIN_S = 3
 CONNECT_TIMEOUT_MAX_S = 32
 ACTIVITY_POLL_INTERVAL_S = 0.05
+# How long the end of an event loop waits for the blocks of locks to end, and for their release.
+LOCK_EXIT_TIMEOUT_S = 5
 CLOSE_HANDSHAKE_TIMEOUT_S = 2
 CLOSED = QueenError("closed", "the client is closed")
 
@@ -72,6 +74,7 @@ class Connection:
         # An ordered set. An Event removes its waiters in linear time only if they leave in order.
         self.consumers = {}
         self.callback_tasks = set()
+        self.lock_tasks = set()
         # The sessions must not retain the context variables of the first call.
         self.task = Context().run(self.loop.create_task, self.run())
         all_connections.add(self)
@@ -129,6 +132,9 @@ class Connection:
                 self.flush()
         if renewing:
             renewing.cancel()
+        if self.lock_tasks and not self.closed_error:
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait(self.lock_tasks, timeout=LOCK_EXIT_TIMEOUT_S)
         self.fail_calls()
         for session in self.sessions:
             session.abort("the client is closed")

@@ -13,7 +13,8 @@ from time import monotonic
 from typing import Any
 from uuid import uuid4
 
-from ._http import API, Request, name_text
+from ._connection import LOCK_EXIT_TIMEOUT_S
+from ._http import API, RETRY_CODES, Request, name_text
 from ._protocol import QueenError, clamp, fail, log
 from ._timers import backoff_s, with_timeout
 from ._transaction import Commit, Transaction, writes_of
@@ -95,6 +96,8 @@ class Lock:
         self._ended = asyncio.Event()
         self._acquired = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self._run())
+        self._http.connection.lock_tasks.add(self._task)
+        self._task.add_done_callback(self._http.connection.lock_tasks.discard)
         try:
             await self._acquired
         except BaseException:
@@ -123,41 +126,59 @@ class Lock:
     async def _run(self) -> None:
         try:
             try:
-                await self._acquire()
-            except Exception as error:
-                if not self._acquired.done():
-                    self._acquired.set_exception(error)
-            else:
-                await self._hold()
-            await self._release()
+                await self._acquire_and_hold()
+                await self._release()
+            except asyncio.CancelledError:
+                await self._release_at_exit()
+                raise
         except QueenError as error:
             log.warning("cannot release the lock %r, which expires within %d s: %s", self._name, self._ttl, error)
         finally:
             self._acquired.cancel()
             self._http.writes.discard(self)
 
+    async def _acquire_and_hold(self) -> None:
+        try:
+            await self._acquire()
+        except Exception as error:
+            if not self._acquired.done():
+                self._acquired.set_exception(error)
+        else:
+            await self._hold()
+
     async def _acquire(self) -> None:
         deadline = monotonic() + self._wait
         for attempt in count(1):
-            sent_at = monotonic()
-            await self._try_acquire()
-            if self._grant and monotonic() - sent_at < self._ttl / RENEWALS_PER_TTL:
-                self._expires_at = sent_at + self._ttl
-                return
-            # The grant may be from the start of a slow request, and then has little time left.
-            if self._grant and await self._renew(self._timeout):
-                return
-            self._grant = None
+            try:
+                if await self._acquire_full_ttl():
+                    return
+                failure = QueenError("lock_held", f"the lock {self._name!r} is held; pass a longer `wait`")
+            except QueenError as error:
+                if error.code not in RETRY_CODES:
+                    raise
+                failure = error
             if monotonic() >= deadline or not await self._sleep(min(backoff_s(attempt), deadline - monotonic())):
-                raise QueenError("lock_held", f"the lock {self._name!r} is held; pass a longer `wait` to wait for it")
+                raise failure
+
+    async def _acquire_full_ttl(self) -> bool:
+        sent_at = monotonic()
+        await self._try_acquire()
+        if not self._grant:
+            return False
+        # The grant of an earlier or a slow request may have little time left.
+        if not self._grant.get("already") and monotonic() - sent_at < self._ttl / RENEWALS_PER_TTL:
+            self._expires_at = sent_at + self._ttl
+        elif not await self._renew(self._timeout):
+            self._grant = None
+        return bool(self._grant)
 
     async def _try_acquire(self) -> None:
         try:
             result = await self._send(self._request("acquire", ttlSeconds=self._ttl, limit=self._limit), self._timeout)
-        except QueenError as error:
-            self._may_be_held = error.code == "outcome_unknown"
+        except (QueenError, asyncio.CancelledError) as error:
+            self._may_be_held |= not isinstance(error, QueenError) or error.code == "outcome_unknown"
             raise
-        self._grant = result if result["acquired"] else None
+        self._grant, self._may_be_held = result if result["acquired"] else None, False
 
     async def _hold(self) -> None:
         """Lets the block start, and renews the lock until the block has ended."""
@@ -205,6 +226,12 @@ class Lock:
                 self._is_lost |= not request.may_have_run and monotonic() < self._expires_at
                 return
             await self._try_acquire()
+
+    async def _release_at_exit(self) -> None:
+        """The end of `asyncio.run` cancels this task together with that of the block."""
+        if not self._http.connection.closed_error and not await self._sleep(LOCK_EXIT_TIMEOUT_S):
+            self._expires_at = -inf  # An interrupted release may have run, so a missing lock shows no loss.
+            await self._release()
 
     def _permit(self) -> dict[str, int]:
         return {"token": self._grant["token"], "slot": self._grant["slot"]}

@@ -96,6 +96,19 @@ def test_acquire_whose_every_response_is_lost_is_released(client, broker, proxy,
     assert client.logs == []
 
 
+def test_wait_outlasts_an_outage(client, broker, proxy, name):
+    client.kv.get(name, "key")
+    proxy.blocked = "/locks"
+    block = client.hold_lock.begin(name, ttl=TTL_S, wait=LONG, timeout=1)
+    # With its backoff, one request cannot make this many attempts within its timeout.
+    eventually(lambda: proxy.count("/locks") > 12 or block.done())
+    proxy.blocked = None
+    eventually(lambda: f"holding {name}" in client.logs or block.done())
+    assert not block.done()
+    end(client, name, block)
+    assert holders(broker, name) == []
+
+
 def test_lock_is_renewed_despite_a_lost_response(client, broker, proxy, name):
     proxy.lose_response("/locks", b'"renewed"')
     block = hold(client, name, ttl=SHORT_TTL_S)
@@ -194,6 +207,30 @@ def test_python_block_that_stalls_its_event_loop_learns_of_the_loss(broker, name
                 await lock.__aenter__()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("state", ["acquiring", "holding", "releasing"])
+def test_end_of_the_python_event_loop_releases_the_lock(broker, proxy, name, state, monkeypatch):
+    for module in "_connection", "_locks":
+        monkeypatch.setattr(f"queen_rpc.{module}.LOCK_EXIT_TIMEOUT_S", LONG)
+
+    async def hold_in_background(started):
+        async with Client(proxy.url).kv.lock(name, ttl=TTL_S, timeout=LONG):
+            started.set()
+            await asyncio.Event().wait()
+
+    async def main():
+        started = asyncio.Event()
+        proxy.held_response = b'"acquired":true' if state == "acquiring" else b""
+        task = asyncio.create_task(hold_in_background(started))
+        await asyncio.to_thread(eventually, lambda: started.is_set() or proxy.has_held_response)
+        proxy.held_response = b""
+        if state == "releasing":
+            task.cancel()
+            await asyncio.sleep(0)
+
+    asyncio.run(main())
+    assert holders(broker, name) == []
 
 
 def test_interrupted_python_thread_releases_the_lock(broker, proxy, name):

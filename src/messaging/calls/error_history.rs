@@ -160,6 +160,11 @@ impl ErrorHistory {
         if self.rejects_everything() { all.best.max(all.best_rejection_rate) } else { all.best }
     }
 
+    /// Whether some worker rarely fails as this one does. Otherwise a series is likely due to chance.
+    pub(super) fn has_healthy_peer(&self, all: Comparison) -> bool {
+        self.baseline(all).0 < ONE_CALL
+    }
+
     fn failures(&self) -> u32 {
         (self.rate.0 + ONE_CALL / 2) / ONE_CALL
     }

@@ -5,8 +5,9 @@
 //!
 //! - A *source*, which is an end user or else a key, skips a worker on which it has failed twice in a
 //!   row. Its calls thus leave a broken worker, and bad input ends up spread like that without a key.
-//! - All keys skip a worker on which three sources have failed since its last reply. That lasts only
-//!   a few times as long as the series, so one that is due to chance moves few calls.
+//! - All keys skip a worker on which three sources have failed since its last reply, unless every
+//!   worker fails often. That lasts only a few times as long as the series, so one that is due to
+//!   chance moves few calls. Without this rule, a broken worker fails nine calls before it is paused.
 
 use std::sync::Arc;
 
@@ -71,11 +72,15 @@ impl KeyFailures {
         }
     }
 
-    pub(super) fn excludes(&self, now: MonoTime, source: Source, last_reply_at: MonoTime) -> bool {
-        let is_broken = now < self.broken_until && last_reply_at < self.failing_since;
+    pub(super) fn excludes(&self, now: MonoTime, source: Source) -> bool {
         let skips =
             |it: &Failure| it.source == source && it.is_repeated && now < it.at.after_ms(SKIP_MS);
-        is_broken || self.failures.iter().any(skips)
+        self.failures.iter().any(skips)
+    }
+
+    /// Whether the worker fails the calls of all sources.
+    pub(super) fn is_broken(&self, now: MonoTime, last_reply_at: MonoTime) -> bool {
+        now < self.broken_until && last_reply_at < self.failing_since
     }
 }
 
@@ -97,20 +102,20 @@ mod tests {
         failures.on_failure(at(1), key("a"), at(0));
         failures.on_success(key("a"));
         failures.on_failure(at(3), key("a"), at(2));
-        assert!(!failures.excludes(at(3), key("a"), at(2)));
+        assert!(!failures.excludes(at(3), key("a")));
         failures.on_failure(at(4), key("a"), at(2));
-        let excludes = |(ms, name)| failures.excludes(at(ms), key(name), at(2));
+        let excludes = |(ms, name)| failures.excludes(at(ms), key(name));
         assert_eq!([(4, "a"), (4, "b"), (4 + SKIP_MS, "a")].map(excludes), [true, false, false]);
     }
 
     #[test]
-    fn all_keys_skip_a_worker_after_three_sources_have_failed() {
+    fn worker_is_broken_after_three_sources_have_failed() {
         let mut failures = KeyFailures::default();
         for (ms, name) in [(1, "a"), (50, "b"), (100, "c")] {
-            assert!(!failures.excludes(at(ms), key("other"), at(0)));
+            assert!(!failures.is_broken(at(ms), at(0)));
             failures.on_failure(at(ms), key(name), at(0));
         }
-        let excludes = |(ms, reply_ms)| failures.excludes(at(ms), key("other"), at(reply_ms));
-        assert_eq!([(499, 0), (500, 0), (200, 150)].map(excludes), [true, false, false]);
+        let is_broken = |(ms, reply_ms)| failures.is_broken(at(ms), at(reply_ms));
+        assert_eq!([(499, 0), (500, 0), (200, 150)].map(is_broken), [true, false, false]);
     }
 }

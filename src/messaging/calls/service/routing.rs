@@ -36,7 +36,9 @@ impl Service {
         let source = Source::new(key, call.end_user());
         let Choice { candidate, is_first } = self.ranking.choose(key, least_busy, |index| {
             let worker @ Worker { key_failures, errors, .. } = &self.workers[index];
-            let is_excluded = key_failures.excludes(now, source, errors.last_reply_at);
+            let is_excluded = key_failures.excludes(now, source)
+                || (key_failures.is_broken(now, errors.last_reply_at)
+                    && errors.has_healthy_peer(self.comparison));
             worker.candidate(index).filter(|_| !is_excluded)
         });
         self.pools.ordinary.update(Some(candidate), None);

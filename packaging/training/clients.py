@@ -96,6 +96,23 @@ class Http(Connection):
         return self.receive()
 
 
+class EventStream(Http):
+    """A subscriber that reads server-sent events, each of which is a chunk."""
+
+    def subscribe(self, topic: str) -> None:
+        self.call(self.get(f"/api/v1/ephemeral/subscribe?queue={topic}"))
+        self.receive_events(1, b"event: gap")
+
+    def receive_events(self, count: int, start: bytes = b"data: ") -> None:
+        """Skips comments, and fails if an event has another start."""
+        while count > 0:
+            event = self._input.read(int(self._input.readline() or b"0", 16) + 2)
+            if event.startswith(start):
+                count -= 1
+            elif not event.startswith(b":"):
+                raise TrainingError(f"a stream received {event[:200]!r}")
+
+
 def exchange(clients: Sequence[Http], requests: Sequence[Requests]) -> list[bytes]:
     """Sends on all connections before it reads, so that a shard finds several of them ready."""
     for client, each in zip(clients, requests):
@@ -106,7 +123,7 @@ def exchange(clients: Sequence[Http], requests: Sequence[Requests]) -> list[byte
 # See docs/reference/sessions.md.
 FRAME_HEADER = struct.Struct("<BBHIIIII")
 CALL, REPLY, ERROR, END, CREDIT, PUBLISH, MESSAGE = 1, 2, 3, 5, 8, 9, 10
-JSON, PART, TTL = 1, 8, 16
+JSON, PART, TTL, OPTIONS = 1, 8, 16, 64
 TEXT, BINARY, PING, PONG = 0x81, 0x82, 0x89, 0x8A
 
 
@@ -170,7 +187,7 @@ class Session(Connection):
         raise TrainingError("the broker closed a session")
 
     def control(self, op: str, **fields: object) -> None:
-        """A session has at most one member, whose id is 1."""
+        """The id of a member is 1, unless `fields` has another."""
         self.send(websocket_message(TEXT, json.dumps([{"op": op, "id": 1} | fields]).encode()))
         results = json.loads(self._read_message(TEXT))
         if any(result.get("status", 200) != 200 for result in results):

@@ -33,10 +33,12 @@ IN_MEMORY: list[Workload] = [
     ephemeral.short_connections,
     sessions.calls,
     sessions.calls_to_several_workers,
+    sessions.steered_calls,
     sessions.failing_calls,
     sessions.http_calls,
     sessions.streamed_calls,
     sessions.topics,
+    sessions.event_streams,
 ]
 DURABLE: list[Workload] = [
     durable.durable_pushes,

@@ -10,7 +10,7 @@ from random import Random
 from broker import Broker, TrainingError
 from payloads import Payloads
 
-from clients import Http, Session
+from clients import EventStream, Http, Session
 
 WORDS = "orders mail thumbnails events billing.invoices audit-log inbox search_index notifications tx".split()
 
@@ -41,6 +41,11 @@ class Run:
         """Opens connections with different headers."""
         kinds = islice(self.serial, self.connection_count(number))
         return [self.connections.enter_context(closing(Http(self.broker, kind))) for kind in kinds]
+
+    def event_stream(self, topic: str) -> EventStream:
+        stream = self.connections.enter_context(closing(EventStream(self.broker, next(self.serial))))
+        stream.subscribe(topic)
+        return stream
 
     def session(self) -> Session:
         return self.connections.enter_context(closing(Session(self.broker)))

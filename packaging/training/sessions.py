@@ -1,8 +1,25 @@
 """Workloads for calls and topics."""
 
+import struct
+
 from run import Run
 
-from clients import CALL, CREDIT, END, ERROR, JSON, MESSAGE, PART, PUBLISH, REPLY, TTL, Frame, Session, encode_frames
+from clients import (
+    CALL,
+    CREDIT,
+    END,
+    ERROR,
+    JSON,
+    MESSAGE,
+    OPTIONS,
+    PART,
+    PUBLISH,
+    REPLY,
+    TTL,
+    Frame,
+    Session,
+    encode_frames,
+)
 
 TRACE = b'{"traceparent":"00-7d3e1c0a5b9f4e2d8c6a1b3f5e7d9c0b-2f4a6c8e0b1d3f5a-01"}'
 # Above the largest batch, so that a worker receives all calls of one before it replies.
@@ -64,6 +81,39 @@ def calls_to_several_workers(run: Run) -> None:
             for worker, own in zip(workers, received):
                 worker.send(encode_frames([call._replace(kind=REPLY, value=0) for call in own]))
         caller.receive(32, REPLY)
+
+
+def steered_calls(run: Run) -> None:
+    """Calls with routing keys and wait limits. One session has all workers, so any of them may get a call."""
+    service, caller, workers = run.name(), run.session(), run.session()
+    worker_count, slots = 6, 4
+    for member in range(1, worker_count + 1):
+        workers.control("serve", id=member, queue=service, slots=slots, instance=run.name())
+    keys = [run.name().encode() for _ in range(200)]
+
+    def call(number: int, payload: bytes) -> Frame:
+        key = run.random.choice(keys) if run.random.random() < 0.8 else b""
+        max_wait_ms = run.random.choice([0, 40_000, 50_000]) if key else 30_000
+        name = struct.pack("<IB", max_wait_ms, len(key)) + key + service.encode()
+        return Frame(CALL, JSON | OPTIONS, number, 0, 60_000, name, b"", payload)
+
+    for index in run.times(600):
+        # In the large batches, calls wait for a slot.
+        count = 2 * worker_count * slots if index % 4 == 0 else run.random.randint(1, 12)
+        caller.send(encode_frames([call(number, each) for number, each in enumerate(run.payloads.choose(count))]))
+        unanswered = count
+        while unanswered > 0:
+            received = workers.receive(1, CALL)
+            workers.send(encode_frames([each._replace(kind=REPLY, value=0) for each in received]))
+            unanswered -= len(received)
+        caller.receive(count, REPLY)
+
+    [client] = run.clients(1)
+    for payload in run.payloads.choose(len(run.times(1000))):
+        fields = b'"queue":"%s","routingKey":"%s","maxWaitMs":20000' % (service.encode(), run.random.choice(keys))
+        client.send(client.post("/api/v1/ephemeral/request", b'{%s,"payload":%s}' % (fields, payload)))
+        workers.send(encode_frames([each._replace(kind=REPLY, value=0) for each in workers.receive(1, CALL)]))
+        client.receive()
 
 
 def failing_calls(run: Run) -> None:
@@ -128,3 +178,16 @@ def publish(run: Run, subscriber_count: int, repeats: int) -> None:
             for subscriber in subscribers:
                 subscriber.send(encode_frames([Frame(CREDIT, member=1, value=used_credit)]))
             used_credit = 0
+
+
+def event_streams(run: Run) -> None:
+    for stream_count, repeats in ((2, 400), (20, 100)):
+        topic, [publisher] = run.name(), run.clients(1)
+        streams = [run.event_stream(topic) for _ in range(run.connection_count(stream_count))]
+        for _ in run.times(repeats):
+            payloads = run.payloads.choose(run.random.choice([1, 1, 1, 5, 40]), large_share=0.02)
+            messages = b",".join(b'{"payload":%s}' % each for each in payloads)
+            body = b'{"queue":"%s","publish":true,"messages":[%s]}' % (topic.encode(), messages)
+            publisher.call(publisher.post("/api/v1/ephemeral/push", body))
+            for stream in streams:
+                stream.receive_events(len(payloads))

@@ -157,7 +157,7 @@ pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Subscribe to a topic")
     )
     .bounds(
         "A stream holds at most 32 KiB of unsent events and one more message. It is closed if the \
-         client accepts none of them for 30 s.",
+         client accepts none of them for 30 s, or for 1 s while the response budget is half used.",
     )
     .query::<SubscribeParams>()
     .returns_text(MEDIA_TYPE);

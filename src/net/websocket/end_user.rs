@@ -134,8 +134,7 @@ impl<D> WebSocket<D> {
     /// A close frame would wait too.
     pub(super) fn reset_if_overdrawn(&self) {
         if self.end_user.get().is_some_and(|user| user.is_overdrawn.take()) {
-            self.closing_ticks.set(Some(CLOSE_TICKS));
-            self.stream.abort();
+            self.reset();
             self.discard_output();
         }
     }

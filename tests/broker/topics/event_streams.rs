@@ -393,3 +393,25 @@ fn stalled_readers_stay_within_the_budget_and_are_closed() {
     eventually("the budget is unused", || used_bytes() == 0);
     drop(stalled);
 }
+
+#[test]
+fn readers_stalled_on_different_messages_are_reset_when_the_budget_is_short() {
+    in_parallel(&Setup::each_driver_with(1), |&setup| {
+        let broker = BrokerBuilder::new(setup).set("QUEEN_RESPONSE_BUFFER_BYTES", 16 * MIB).start();
+        // One exceeds the socket buffers, and two exceed half of the budget.
+        let payload = json!("x".repeat(7_000_000));
+        let _stalled = ["a", "b"].map(|queue| {
+            let stream = subscribe(&broker, queue);
+            publish(&broker.queue_named(queue), std::slice::from_ref(&payload));
+            stream
+        });
+        // Their writes time out only after 30 s.
+        eventually_within(Duration::from_secs(25), "a stalled reader is reset", || {
+            broker.sample("queen_sessions") < 2.0
+        });
+        let mut reader = subscribe(&broker, "c");
+        let payload = json!("x".repeat(20_000));
+        publish(&broker.queue_named("c"), std::slice::from_ref(&payload));
+        assert!(reader.payload() == payload);
+    });
+}

@@ -16,6 +16,8 @@ pub(super) struct EventWriter {
     socket: Rc<WebSocket<UnsentCall>>,
     encoder: RefCell<Encoder>,
     last_output_at: Cell<MonoTime>,
+    /// The unsent output at the last tick, or 0 if more has been queued since.
+    stalled_bytes: Cell<usize>,
 }
 
 impl EventWriter {
@@ -24,6 +26,7 @@ impl EventWriter {
             socket: Rc::clone(socket),
             encoder: RefCell::new(Encoder::new(style)),
             last_output_at: Cell::new(runtime::now()),
+            stalled_bytes: Cell::new(0),
         }
     }
 
@@ -45,9 +48,10 @@ impl EventWriter {
         self.socket.unsent_bytes() - before
     }
 
-    /// Postpones the next comment.
+    /// Postpones the next comment, and restarts the check for a stall.
     pub(super) fn record_output(&self, now: MonoTime) {
         self.last_output_at.set(now);
+        self.stalled_bytes.set(0);
     }
 
     /// Queues an event for the writing task. An error is the last output.
@@ -71,11 +75,19 @@ impl EventWriter {
         self.socket.close_unframed();
     }
 
-    /// Sends a comment if one is due. See [`WebSocket::tick`] for the rest.
+    /// Sends a comment if one is due, and resets a stalled stream if the response budget is short.
+    /// See [`WebSocket::tick`] for the rest.
     pub(super) fn tick(&self) -> Result<(), CloseReason> {
         self.socket.tick_unframed()?;
+        let held_bytes = self.socket.held_bytes();
+        let is_stalled = self.stalled_bytes.replace(held_bytes) == held_bytes && held_bytes > 0;
+        // The large messages of all other subscribers would wait until its write times out.
+        if is_stalled && !self.socket.allows_deferrable(held_bytes) {
+            self.socket.reset();
+            return Err(CloseReason::UNRESPONSIVE);
+        }
         let is_quiet = runtime::now().since(self.last_output_at.get()) >= KEEP_ALIVE_INTERVAL;
-        if is_quiet && self.socket.held_bytes() == 0 {
+        if is_quiet && held_bytes == 0 {
             self.send(Event::Comment);
         }
         Ok(())

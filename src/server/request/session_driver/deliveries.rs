@@ -7,12 +7,14 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use super::event_writer::EventWriter;
 use super::{SessionDriver, Sessions};
 use crate::request::handler::RequestHandler;
 use queen_messaging::api::session::data::{self, Encoded};
 use queen_messaging::api::subscribe::Event;
-use queen_messaging::{Published, Sink};
+use queen_messaging::{Messaging, Published, Sink};
 use queen_runtime as runtime;
+use queen_types::MonoTime;
 use queen_types::limits::UNBUDGETED_BYTES;
 
 /// The output of one turn of a session, and while the response budget is short.
@@ -51,7 +53,31 @@ struct Turn<'a> {
     lacks_memory: bool,
 }
 
-impl Turn<'_> {
+impl<'a> Turn<'a> {
+    fn new(driver: &'a SessionDriver) -> Turn<'a> {
+        Turn { driver, bytes: 0, messages: 0, lacks_memory: false }
+    }
+
+    /// Counts a message, unless there is no room for it. `is_charged` is asked only for a large one.
+    #[inline(always)]
+    fn admit(&mut self, message: &Published, is_charged: impl FnOnce() -> bool) -> bool {
+        let bytes = message.payload.len();
+        if self.is_full() {
+            return false;
+        }
+        if bytes > UNBUDGETED_BYTES
+            && !is_charged()
+            && !(self.driver.socket.allows_deferrable(bytes)
+                && self.driver.socket.fits_user_share_or_overdraft(bytes)
+                && self.driver.session.borrow_mut().count_output().is_ok())
+        {
+            self.lacks_memory |= !self.is_too_large(message);
+            return false;
+        }
+        self.messages += 1;
+        true
+    }
+
     #[inline]
     fn send(&mut self, Encoded { header, name, body }: Encoded<'_>) {
         self.bytes += header.len() + name.len() + body.len();
@@ -70,24 +96,10 @@ impl Sink for Turn<'_> {
 
     #[inline]
     fn send_message(&mut self, id: u32, message: &Published) -> bool {
-        let Published { payload, subject, .. } = message;
-        if self.is_full() {
+        if !self.admit(message, || false) {
             return false;
         }
-        if payload.len() > UNBUDGETED_BYTES
-            && !(self.driver.events.is_some() && message.has_event_payload())
-            && !(self.driver.socket.allows_deferrable(payload.len())
-                && self.driver.socket.fits_user_share_or_overdraft(payload.len())
-                && self.driver.session.borrow_mut().count_output().is_ok())
-        {
-            self.lacks_memory |= !self.is_too_large(message);
-            return false;
-        }
-        self.messages += 1;
-        match &self.driver.events {
-            None => self.send(data::message(id, subject.as_deref(), payload)),
-            Some(events) => self.bytes += events.queue(Event::Message(message)),
-        }
+        self.send(data::message(id, message.subject.as_deref(), &message.payload));
         true
     }
 
@@ -96,10 +108,48 @@ impl Sink for Turn<'_> {
     }
 
     fn send_gap(&mut self, id: u32) {
-        match &self.driver.events {
-            None => self.send(data::gap(id)),
-            Some(events) => self.bytes += events.queue(Event::Gap),
+        self.send(data::gap(id));
+    }
+}
+
+/// A turn whose output is Server-Sent Events.
+struct EventTurn<'a> {
+    turn: Turn<'a>,
+    events: &'a EventWriter,
+}
+
+impl<'a> EventTurn<'a> {
+    /// Not inlined, to keep the loop that writes frames small.
+    #[inline(never)]
+    fn run(mut self, messaging: &mut Messaging, now: MonoTime, slot: u32) -> Turn<'a> {
+        messaging.deliver(now, slot, &mut self);
+        if self.turn.bytes > 0 {
+            self.events.record_output(now);
+            self.turn.driver.session.borrow().refill_stream(messaging, now, self.turn.messages);
         }
+        self.turn
+    }
+}
+
+impl Sink for EventTurn<'_> {
+    fn is_full(&self) -> bool {
+        self.turn.is_full()
+    }
+
+    fn send_message(&mut self, _id: u32, message: &Published) -> bool {
+        if !self.turn.admit(message, || message.has_event_payload()) {
+            return false;
+        }
+        self.turn.bytes += self.events.queue(Event::Message(message));
+        true
+    }
+
+    fn is_too_large(&self, message: &Published) -> bool {
+        self.turn.is_too_large(message)
+    }
+
+    fn send_gap(&mut self, _id: u32) {
+        self.turn.bytes += self.events.queue(Event::Gap);
     }
 }
 
@@ -127,17 +177,17 @@ impl Sessions {
         {
             let driver @ SessionDriver { socket, unfinished_turn, session, .. } =
                 &*all[slot as usize];
-            let mut turn = Turn { driver, bytes: 0, messages: 0, lacks_memory: false };
-            messaging.deliver(now, slot, &mut turn);
+            let mut turn = Turn::new(driver);
+            match &driver.events {
+                None => messaging.deliver(now, slot, &mut turn),
+                Some(events) => turn = EventTurn { turn, events }.run(messaging, now, slot),
+            }
             work_bytes += WRITE_BYTES + turn.bytes;
             let is_flushed = socket.try_flush();
             if socket.end_user().is_some() {
                 let mut session = session.borrow_mut();
                 session.count_deliveries(turn.messages);
                 _ = session.count_output();
-            } else if let Some(events) = driver.events.as_ref().filter(|_| turn.bytes > 0) {
-                events.record_output(now);
-                session.borrow().refill_stream(messaging, now, turn.messages);
             }
             if !is_flushed {
                 unfinished_turn.0.set(Some(socket.unsent_bytes()));

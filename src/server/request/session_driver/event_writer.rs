@@ -31,8 +31,7 @@ impl EventWriter {
     }
 
     /// Queues an event, and returns its size. The caller must flush it, and then call
-    /// [`Self::record_output`]. Not inlined, to keep the loop that writes frames small.
-    #[inline(never)]
+    /// [`Self::record_output`].
     pub(super) fn queue(&self, event: Event<'_>) -> usize {
         let before = self.socket.unsent_bytes();
         let mut encoder = self.encoder.borrow_mut();

@@ -24,6 +24,21 @@ impl Worker {
 }
 
 impl Service {
+    /// A cold cache is no slowness, but a slow worker must be able to pass its trial.
+    #[inline(never)]
+    pub(super) fn on_keyed_success(&mut self, job: &Job, key: usize, handler_us: Option<u32>) {
+        let Worker { pool, errors, latency, key_failures, slow_from_turn, .. } =
+            &mut self.workers[key];
+        errors.on_success();
+        if let Some(source) = job.source() {
+            key_failures.on_success(source);
+        }
+        let is_trial = slow_from_turn.is_some() && job.stream.is_none() && pool.is_none();
+        if is_trial && handler_us.is_some_and(|us| !self.slow_limit.is_exceeded_by(us)) {
+            latency.on_fast_call();
+        }
+    }
+
     /// Like [`Pool::take_worker`](crate::calls::pool::Pool::take_worker) for the ordinary workers.
     #[inline(never)]
     pub(super) fn take_preferred(

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::durable::clock::set_database_clock;
 use crate::durable::fixture::{Fixture, durable_broker, wait_until_connected};
-use crate::support::session::calls::{ERROR, Frame};
+use crate::support::session::calls::{ERROR, Frame, PART};
 use crate::support::token::{SECRET, bearer, bearer_with};
 use crate::support::{
     Broker, BrokerBuilder, Client, Database, Server, Session, eventually, eventually_within,
@@ -93,13 +93,17 @@ fn use_sessions(broker: &Broker) -> Session {
 }
 
 /// Returns a session whose service has failed calls, a running call and a waiting one.
-/// Another of its services has an avoided worker.
+/// Another of its services has an avoided worker, and a third has had a stream with a routing key.
 fn use_service(broker: &Broker) -> Session {
     let mut session = Session::connect(broker.plain_client(), json!({}));
     let fail = |session: &mut Session| {
         let error = session.next_call().answer(ERROR).with_json(json!({"error": "bug"}));
         session.send_data([error]);
     };
+    session.serve("keyed", json!({}));
+    session.call(Frame::call("keyed", 1).with_flags(PART).with_options("key", 0));
+    let reply = session.next_call().reply(1);
+    session.send_data([reply]);
     (0..2).for_each(|_| _ = session.serve("pair", json!({})));
     session.call(Frame::call("pair", 1));
     fail(&mut session);

@@ -90,7 +90,38 @@ require_rust() {
   export CARGO_TARGET_DIR=$target_dir
   # The path in .cargo/config.toml is valid only for the default directory.
   install -D -m 644 -t "$target_dir" "$checkout/.cargo/jemalloc.site"
-  export CONFIG_SITE=../../../../../jemalloc.site
+  export CONFIG_SITE=../../../../../../jemalloc.site
+}
+
+# has_node MAJOR: whether npm and a Node.js that is at least that new are installed.
+has_node() {
+  local version
+  command -v npm >/dev/null && version=$(node -p 'parseInt(process.versions.node)' 2>/dev/null) && ((version >= $1))
+}
+
+# download_node MAJOR DIRECTORY: unpacks the newest official build. Runs in a subshell, for its trap.
+download_node() (
+  url=${NODEJS_ORG_MIRROR:-https://nodejs.org/dist}/latest-v$1.x
+  architecture=$(uname -m | sed 's/x86_64/x64/; s/aarch64/arm64/')
+  mkdir -p "$target_dir" && work=$(mktemp -d "$target_dir/node.XXXXXX") && cd "$work" || return 1
+  trap 'rm -rf "$work"' EXIT
+  curl -sSfL "$url/SHASUMS256.txt" | grep -E " node-v[0-9.]+-linux-$architecture\.tar\.gz$" >checksum &&
+    read -r _ archive <checksum && curl -#fLO "$url/$archive" && sha256sum --check --quiet checksum >&2 &&
+    tar -xzf "$archive" --no-same-owner && rm -rf "$2" && mv "${archive%.tar.gz}" "$2"
+)
+
+# Distributions package older versions than the JavaScript library needs.
+require_node() {
+  local major
+  major=$(sed -n 's/.*"node": ">=\([0-9]*\)".*/\1/p' "$checkout/clients/javascript/package.json")
+  has_node "$major" && return 0
+  PATH=$target_dir/node/bin:$PATH
+  has_node "$major" && return 0
+  say "installing Node.js $major into $target_dir/node"
+  require_programs curl update-ca-certificates:ca-certificates && download_node "$major" "$target_dir/node" && hash -r &&
+    { has_node "$major" || { apt_install libatomic1 && has_node "$major"; }; } && return 0
+  say "this needs Node.js $major or later, with npm; install it from https://nodejs.org"
+  return 1
 }
 
 # Prints a directory for temporary databases: a tmpfs if it has 2 GiB free, so that commit latency

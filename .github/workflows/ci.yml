@@ -21,7 +21,7 @@ jobs:
     timeout-minutes: 180
     container:
       # A fixed Rust version, because each release adds clippy warnings.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests use io_uring, mount file systems, and keep databases in /dev/shm.
       options: --privileged --init --shm-size 4g --ulimit memlock=-1
     steps:

@@ -35,7 +35,7 @@ jobs:
     timeout-minutes: 90
     # The build system determines the minimum glibc, and the runner's own is too recent.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Docker's default profile blocks io_uring, which the training must use.
       options: --security-opt seccomp=unconfined
     steps:

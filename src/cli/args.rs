@@ -15,12 +15,12 @@ use queen_types::QUEUE_MODE_GROUP;
 /// Stands for the group of the pops that name none, in output and in arguments.
 pub(super) const DEFAULT_GROUP_LABEL: &str = "(default)";
 
-fn group_name(text: &str) -> Result<String, std::convert::Infallible> {
+fn group_name(text: &str) -> Result<String, !> {
     Ok(if text == DEFAULT_GROUP_LABEL { QUEUE_MODE_GROUP } else { text }.to_owned())
 }
 
 /// A value that was read from a file often has its final line break.
-fn trimmed(text: &str) -> Result<String, std::convert::Infallible> {
+fn trimmed(text: &str) -> Result<String, !> {
     Ok(queen_wire::text::trim(text).to_owned())
 }
 

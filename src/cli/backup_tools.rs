@@ -89,7 +89,7 @@ impl Tool {
         let errors = thread::spawn(move || {
             let mut bytes = Vec::new();
             let _ = stderr.read_to_end(&mut bytes);
-            String::from_utf8_lossy(&bytes).into_owned()
+            String::from_utf8_lossy_owned(bytes)
         });
         Ok(Tool { process, errors })
     }

@@ -263,7 +263,7 @@ impl Client {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         if let Some(tenant) = &self.options.tenant {
-            request = request.header("x-queen-tenant", tenant);
+            request = request.header("x-queen-tenant", tenant.as_bytes());
         }
         if body.len() > IMMEDIATE_BODY_BYTES_MAX {
             request = request.header("expect", "100-continue");

@@ -27,14 +27,19 @@ pub(super) fn select(
 }
 
 fn parse(url: &str) -> Option<Proxy> {
-    let proxy = Proxy::new(url).ok()?;
-    match proxy.protocol() {
-        ProxyProtocol::Http if proxy.uri().port().is_none() => {
-            Proxy::new(&format!("http://{}:{DEFAULT_PORT}", proxy.uri().authority()?)).ok()
-        }
-        ProxyProtocol::Http | ProxyProtocol::Https => Some(proxy),
-        _ => None,
+    let parsed = Proxy::new(url).ok()?;
+    let port = match parsed.protocol() {
+        ProxyProtocol::Http => parsed.uri().port_u16().unwrap_or(DEFAULT_PORT),
+        ProxyProtocol::Https => parsed.port(),
+        _ => return None,
+    };
+    // Without a tunnel, a rejection by the proxy would look like a response of the broker.
+    let mut proxy =
+        Proxy::builder(parsed.protocol()).host(parsed.host()).port(port).force_tunnel(true);
+    if let Some(username) = parsed.username() {
+        proxy = proxy.username(username).password(parsed.password().unwrap_or_default());
     }
+    proxy.build().ok()
 }
 
 #[cfg(test)]
@@ -59,11 +64,18 @@ mod tests {
             ("http://h", "ALL_PROXY=a:1;http_proxy=b:2", Some("b:2 (http_proxy)")),
             ("https://h", "HTTPS_PROXY=a:1;https_proxy=b:2", Some("b:2 (https_proxy)")),
             ("https://h", "all_proxy=a:1;HTTPS_PROXY=https://b", Some("b:443 (HTTPS_PROXY)")),
+            ("http://h", "http_proxy=[::1]:2", Some("[::1]:2 (http_proxy)")),
             ("http://h", "http_proxy=;ALL_PROXY=http://u:secret@a/", Some("a:1080 (ALL_PROXY)")),
         ] {
             let expected = expected.map(|proxy| format!("the proxy {proxy}"));
             assert_eq!(selected(url, variables), Ok(expected), "{url} {variables}");
         }
+    }
+
+    #[test]
+    fn credentials_are_decoded_once() {
+        let proxy = parse("http://a%40b:p%2540@h").unwrap();
+        assert_eq!((proxy.username(), proxy.password()), (Some("a@b"), Some("p%40")));
     }
 
     #[test]

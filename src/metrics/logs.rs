@@ -49,7 +49,7 @@ struct QueueWriter;
 impl Write for QueueWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let add = |bytes| (bytes < QUEUED_BYTES_MAX).then_some(bytes + line.len());
-        if QUEUED_BYTES.fetch_update(Relaxed, Relaxed, add).is_err()
+        if QUEUED_BYTES.try_update(Relaxed, Relaxed, add).is_err()
             || QUEUE.send((line.to_vec(), None)).is_err()
         {
             DROPPED_LINES.fetch_add(1, Relaxed);

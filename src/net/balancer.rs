@@ -30,7 +30,7 @@ impl ConnectionCount {
 
     /// Counts one more connection, or returns `None` if `maximum` are open.
     pub(super) fn acquire(&self, maximum: usize) -> Option<Counted> {
-        let added = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |open| {
+        let added = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |open| {
             (open < maximum).then_some(open + 1)
         });
         added.ok().map(|_| Counted(self.clone()))

@@ -82,7 +82,7 @@ impl Throttle {
     fn is_due(&self, now: MonoTime) -> bool {
         let next_us = now.after_ms(WARNING_INTERVAL_MS).as_us();
         let advance = |due_us| (due_us <= now.as_us()).then_some(next_us);
-        self.next_us.fetch_update(Relaxed, Relaxed, advance).is_ok()
+        self.next_us.try_update(Relaxed, Relaxed, advance).is_ok()
     }
 }
 

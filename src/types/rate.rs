@@ -52,7 +52,7 @@ impl Bucket {
         let cost_us = messages * 1_000_000 / limit.per_second;
         let latest_us = now.as_us() + limit.burst_us() + DEBT_US_MAX;
         let charged = |at_us: u64| Some(latest_us.min(at_us.max(now.as_us()) + cost_us));
-        _ = self.full_at_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charged);
+        _ = self.full_at_us.try_update(Ordering::Relaxed, Ordering::Relaxed, charged);
     }
 
     pub fn has_debt(&self, limit: RateLimit, now: MonoTime) -> bool {
@@ -68,7 +68,7 @@ impl Bucket {
             let next = full_at_us.max(now.as_us()).saturating_add(cost_us);
             (next - now.as_us() <= burst_us).then_some(next)
         };
-        match self.full_at_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charged) {
+        match self.full_at_us.try_update(Ordering::Relaxed, Ordering::Relaxed, charged) {
             Ok(_) => Ok(()),
             Err(full_at_us) => {
                 let deficit_us = full_at_us.saturating_add(cost_us) - now.as_us() - burst_us;

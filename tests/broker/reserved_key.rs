@@ -1,7 +1,5 @@
 //! JSON with the key that `serde_json` reserves: new input is rejected, and stored data stays intact.
 
-use std::convert::Infallible;
-
 use queen_api::raw_json::RESERVED_KEY;
 use queen_durable::types::{Record, SegmentWriter};
 use queen_rpc::{Error, Options, ServeOptions};
@@ -92,7 +90,7 @@ fn label_does_not_hide_its_service_from_the_listing() {
 async fn rust_worker_survives_such_calls_and_labels() {
     let broker = crate::support::BrokerBuilder::any().start();
     let client = queen_rpc::Client::new(&[broker.url()], Options::default()).unwrap();
-    let echo = |value: Value| async move { Ok::<_, Infallible>(value) };
+    let echo = |value: Value| async move { Ok::<_, !>(value) };
     let _service = client.serve("s", echo, 1).await.unwrap();
     let member = client.members("s").await.unwrap();
 

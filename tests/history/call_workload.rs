@@ -1,7 +1,6 @@
 //! Callers and workers of request/reply services. They use the Rust library and the HTTP route.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -56,7 +55,7 @@ impl Services {
                 *runs.lock().unwrap().entry(number).or_default() += 1;
                 async move {
                     tokio::time::sleep(Duration::from_millis(number * 37 % HANDLER_MS_MAX)).await;
-                    Ok::<_, Infallible>(number)
+                    Ok::<_, !>(number)
                 }
             };
             let queue = queue_name(index / 2);
@@ -68,7 +67,7 @@ impl Services {
             let handler = move |first: u64| {
                 let number = first + worker as u64;
                 *runs.lock().unwrap().entry(number).or_default() += 1;
-                async move { Ok::<_, Infallible>(number) }
+                async move { Ok::<_, !>(number) }
             };
             let queue = queue_name(index / BROKERS);
             let options = ServeOptions { broadcast: true, ..ServeOptions::from(64) };

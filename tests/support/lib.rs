@@ -40,5 +40,8 @@ pub use threads::Hold;
 /// The directory of the running test's Cargo profile, such as `target/debug`.
 fn profile_dir() -> std::path::PathBuf {
     let test = std::env::current_exe().expect("test binary path");
-    test.ancestors().nth(2).expect("Cargo runs tests from PROFILE/deps").to_owned()
+    test.ancestors()
+        .nth(5)
+        .expect("Cargo runs tests from PROFILE/build/PACKAGE/HASH/out")
+        .to_owned()
 }

@@ -59,7 +59,7 @@ impl Certificate {
     fn write(mut params: CertificateParams, first_year: i32, last_year: i32) -> Certificate {
         let dir = std::env::temp_dir().join(format!("queen-test-{}", uuid::Uuid::new_v4()));
         let files = CertificateFiles { chain: dir.join("cert.pem"), key: dir.join("key.pem") };
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         params.not_before = date_time_ymd(first_year, 1, 1);
         params.not_after = date_time_ymd(last_year, 1, 1);
         fs::create_dir(&dir).unwrap();

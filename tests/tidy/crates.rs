@@ -58,6 +58,8 @@ fn all_dependencies<'a>(lock: &'a str, package: &str) -> BTreeSet<&'a str> {
             if let Some(dependency) = line.strip_prefix(" \"")
                 && let Some(dependency) = dependency.split([' ', '"']).next()
                 && found.insert(dependency)
+                // It is built only for WebAssembly.
+                && dependency != "js-sys"
             {
                 unvisited.push(dependency);
             }
@@ -72,8 +74,7 @@ fn manifests_follow_the_code_map() {
     let rows = code_map(&page);
     let mut violations = Vec::new();
     for file in files() {
-        let folder =
-            file.path.strip_prefix("src/").and_then(|path| path.strip_suffix("/Cargo.toml"));
+        let folder = file.path.strip_circumfix("src/", "/Cargo.toml");
         let Some(folder) = folder else {
             continue;
         };

@@ -131,7 +131,7 @@ fn all_sh_checks_no_requirement_of_slow_tests_alone() {
     let (checked, _) = function.split_once("\n}").expect("its end");
     let needed = |prefix: &str| {
         let lines = rust_files().into_iter().flat_map(|file| file.text.lines());
-        let lists = lines.filter_map(|line| line.trim().strip_prefix(prefix)?.strip_suffix("\"]"));
+        let lists = lines.filter_map(|line| line.trim().strip_circumfix(prefix, "\"]"));
         Vec::from_iter(lists.flat_map(|names| names.split(", ")).map(str::to_owned))
     };
     let by_other_tests = needed("#[ignore = \"needs ");

@@ -1,7 +1,5 @@
 //! A direct gRPC call with tonic. This is the code that tonic would generate for one unary method.
 
-use std::convert::Infallible;
-
 use http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Request, Response};
@@ -17,7 +15,7 @@ pub(crate) async fn serve(address: &str) -> Result<()> {
         let echo = service_fn(|request: Request<Payload>| async {
             Ok(Response::new(request.into_inner()))
         });
-        Ok::<_, Infallible>(tonic::server::Grpc::new(Codec::default()).unary(echo, request).await)
+        Ok::<_, !>(tonic::server::Grpc::new(Codec::default()).unary(echo, request).await)
     });
     Ok(Server::builder().tcp_nodelay(true).serve(address.parse()?, service).await?)
 }

@@ -1,6 +1,5 @@
 //! Pushes, pops and calls over HTTP. Only the workers of calls use a client library.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use queen_rpc::{Client, Options};
@@ -113,7 +112,7 @@ pub(crate) async fn respond(url: &str, workers: u32) -> Result<()> {
 pub(crate) async fn serve(url: &str, workers: u32) -> Result<()> {
     let mut services = Vec::new();
     for _ in 0..workers {
-        let echo = |payload: Payload| async { Ok::<_, Infallible>(payload) };
+        let echo = |payload: Payload| async { Ok::<_, !>(payload) };
         let client = Client::new(&[url], Options::default())?;
         services.push(client.serve(QUEUE, echo, WORKER_SLOTS).await?);
     }

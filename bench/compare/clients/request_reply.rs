@@ -1,6 +1,5 @@
 //! Request/reply with queen-rpc and async-nats.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::ops::Range;
 use std::sync::Arc;
@@ -159,14 +158,14 @@ async fn start_worker(
         return serve_nats(options.connect(url).await?, queue, run).await.map(|()| None);
     }
     let slots = if settings == Settings::Tuned { 1 } else { CONCURRENCY };
-    let run = move |payload| async move { Ok::<_, Infallible>(run(payload).await) };
+    let run = move |payload| async move { Ok::<_, !>(run(payload).await) };
     Ok(Some(Client::new(&[url], Options::default())?.serve(&queue, run, slots).await?))
 }
 
 pub(crate) async fn echo_bytes(url: &str) -> Result<()> {
     match Connection::open(url).await? {
         Connection::Queen(client) => {
-            let echo = |payload: queen_rpc::Payload| async { Ok::<_, Infallible>(payload) };
+            let echo = |payload: queen_rpc::Payload| async { Ok::<_, !>(payload) };
             let _service = client.serve(QUEUE, echo, CONCURRENCY).await?;
             finish("ready").await
         }

@@ -95,17 +95,17 @@ impl TrustedCertificates {
     /// Ignores issuers with name constraints, which only rustls enforces.
     fn has_signed(&self, certificate: &Certificate) -> bool {
         let (Ok(message), Some(signature)) =
-            (certificate.tbs_certificate.to_der(), certificate.signature.as_bytes())
+            (certificate.tbs_certificate().to_der(), certificate.signature().as_bytes())
         else {
             return false;
         };
         let mut algorithms = self.algorithms.to_vec();
         algorithms.retain(|algorithm| {
-            is_identifier(&certificate.signature_algorithm, &algorithm.signature_alg_id())
+            is_identifier(certificate.signature_algorithm(), &algorithm.signature_alg_id())
         });
         let mut issuers = self.certificates.iter().filter_map(|der| parse(der).ok());
         issuers.any(|issuer| {
-            issuer.tbs_certificate.subject == certificate.tbs_certificate.issuer
+            issuer.tbs_certificate().subject() == certificate.tbs_certificate().issuer()
                 && !has_extension(&issuer, rfc5280::ID_CE_NAME_CONSTRAINTS)
                 && is_signed_by(&issuer, &algorithms, &message, signature)
         })
@@ -222,7 +222,7 @@ impl<P: CertificatePolicy> ServerCertVerifier for Verifier<P> {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         if let Some(certificate) = parse_version_1(certificate) {
-            let key = certificate.tbs_certificate.subject_public_key_info.to_der();
+            let key = certificate.tbs_certificate().subject_public_key_info().to_der();
             let key =
                 SubjectPublicKeyInfoDer::from(key.map_err(|_| CertificateError::BadEncoding)?);
             return verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms);
@@ -246,8 +246,8 @@ fn parse(der: &CertificateDer<'_>) -> Result<Certificate, CertificateError> {
 /// Returns the certificate if it has version 1, which rustls cannot parse.
 pub fn parse_version_1(der: &CertificateDer<'_>) -> Option<Certificate> {
     parse(der).ok().filter(|certificate| {
-        let fields = &certificate.tbs_certificate;
-        fields.version == Version::V1 && fields.extensions.is_none()
+        let fields = certificate.tbs_certificate();
+        fields.version() == Version::V1 && fields.extensions().is_none()
     })
 }
 
@@ -258,7 +258,7 @@ fn is_signed_by(
     message: &[u8],
     signature: &[u8],
 ) -> bool {
-    let key = &signer.tbs_certificate.subject_public_key_info;
+    let key = signer.tbs_certificate().subject_public_key_info();
     let key_bytes = key.subject_public_key.raw_bytes();
     algorithms.iter().any(|algorithm| {
         is_identifier(&key.algorithm, &algorithm.public_key_alg_id())
@@ -273,7 +273,7 @@ fn is_identifier(identifier: &AlgorithmIdentifierOwned, contents: &[u8]) -> bool
 }
 
 fn check_validity(certificate: &Certificate, now: UnixTime) -> Result<(), Error> {
-    let validity = &certificate.tbs_certificate.validity;
+    let validity = certificate.tbs_certificate().validity();
     if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
         return Err(CertificateError::NotValidYet.into());
     }
@@ -284,14 +284,13 @@ fn check_validity(certificate: &Certificate, now: UnixTime) -> Result<(), Error>
 }
 
 fn has_extension(certificate: &Certificate, id: ObjectIdentifier) -> bool {
-    let mut extensions = certificate.tbs_certificate.extensions.iter().flatten();
+    let mut extensions = certificate.tbs_certificate().extensions().into_iter().flatten();
     extensions.any(|extension| extension.extn_id == id)
 }
 
 /// Compares the first common name, as libpq does, but without wildcards.
 fn has_common_name(certificate: &Certificate, host: &str) -> bool {
-    let subject = &certificate.tbs_certificate.subject;
-    let mut attributes = subject.0.iter().flat_map(|part| part.0.iter());
-    let name = attributes.find(|attribute| attribute.oid == rfc4519::CN);
+    let subject = certificate.tbs_certificate().subject();
+    let name = subject.iter().find(|attribute| attribute.oid == rfc4519::CN);
     name.is_some_and(|name| name.value.value().eq_ignore_ascii_case(host.as_bytes()))
 }

@@ -1,6 +1,5 @@
 //! Opens a session, and runs the task that does its I/O.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::io;
 use std::sync::Arc;
@@ -114,7 +113,7 @@ impl Connection {
         }
     }
 
-    async fn write(&self, mut writer: Writer) -> io::Result<Infallible> {
+    async fn write(&self, mut writer: Writer) -> io::Result<!> {
         let mut batch = Vec::new();
         loop {
             let is_dropped = {
@@ -138,7 +137,7 @@ impl Connection {
         pending().await
     }
 
-    async fn read(&self, mut reader: Reader) -> io::Result<Infallible> {
+    async fn read(&self, mut reader: Reader) -> io::Result<!> {
         let mut turn = Turn::default();
         let mut head = Vec::new();
         loop {
@@ -199,7 +198,7 @@ impl Connection {
     }
 
     /// Counts ticks instead of elapsed time, so that a pause of this process is not a failure.
-    async fn detect_silence(&self, seconds_left: &AtomicU32) -> io::Result<Infallible> {
+    async fn detect_silence(&self, seconds_left: &AtomicU32) -> io::Result<!> {
         loop {
             sleep(TICK_INTERVAL).await;
             if seconds_left.fetch_sub(1, Relaxed) == 0 {
@@ -211,7 +210,7 @@ impl Connection {
         }
     }
 
-    async fn expire_calls(&self) -> io::Result<Infallible> {
+    async fn expire_calls(&self) -> io::Result<!> {
         loop {
             let next_expiry = self.shared.expire(Instant::now());
             let _ = timeout_at(next_expiry, self.shared.has_earlier_deadline.notified()).await;

@@ -66,8 +66,8 @@ pub(super) fn is_listed(name: &str, list: &[&str]) -> bool {
     let normalize =
         |byte: u8| if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase() } else { b'-' };
     list.iter().any(|entry| {
-        let start = name.bytes().map(normalize).chain([b'-']).take(entry.len() + 1);
-        start.eq(entry.bytes().chain([b'-']))
+        let start = name.bytes().map(normalize).chain(*b"-").take(entry.len() + 1);
+        start.eq(entry.bytes().chain(*b"-"))
     })
 }
 
@@ -103,8 +103,9 @@ pub(super) fn from_call(call: Request<Payload>, url: &Uri) -> Result<HttpRequest
         if !is_allowed || is_listed(name, HOP_BY_HOP) || is_listed(name, RESERVED) {
             continue;
         }
-        let (Ok(key), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value))
-        else {
+        // A conversion from a string would reject text that is not ASCII.
+        let value = HeaderValue::from_bytes(value.as_bytes());
+        let (Ok(key), Ok(value)) = (HeaderName::try_from(name), value) else {
             return Err(invalid(format!("the header {name:?} is not valid in HTTP")));
         };
         request = request.header(key, value);

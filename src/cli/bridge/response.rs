@@ -104,7 +104,7 @@ fn end_to_end(all: &HeaderMap) -> Headers {
     let names = all.keys().map(|name| name.as_str());
     let mut headers = Headers::from_iter(names.map(|name| {
         let values = Vec::from_iter(all.get_all(name).iter().map(|value| value.as_bytes()));
-        (name.to_owned(), String::from_utf8_lossy(&values.join(&b", "[..])).into_owned())
+        (name.to_owned(), String::from_utf8_lossy_owned(values.join(&b", "[..])))
     }));
     for name in headers.remove("connection").unwrap_or_default().split(',') {
         headers.remove(&name.trim().to_ascii_lowercase());

@@ -178,7 +178,7 @@ impl Usage {
         for entry in &self.touched {
             *self.pins.entry(*entry).or_default() += 1;
         }
-        self.touched.drain(..).collect()
+        std::mem::take(&mut self.touched)
     }
 
     pub(super) fn is_pinned(&self, entry: CacheEntry) -> bool {

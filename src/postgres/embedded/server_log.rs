@@ -96,7 +96,7 @@ impl ServerLog {
             file.take(TAIL_BYTES).read_to_end(&mut bytes)
         });
         match read {
-            Ok(_) => String::from_utf8_lossy(&bytes).into_owned(),
+            Ok(_) => String::from_utf8_lossy_owned(bytes),
             Err(err) => format!("(cannot be read: {err})"),
         }
     }

@@ -114,7 +114,8 @@ fn key_set_may_have_a_byte_order_mark() {
 #[test]
 fn settings_may_have_a_byte_order_mark_and_a_line_break() {
     let database = Database::create();
-    let key = rcgen::KeyPair::generate().unwrap().public_key_pem();
+    let key =
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().public_key_pem();
     let broker = on_database(&database)
         .set("DATABASE_URL", format!("{BOM}{}\r\n", database.url()))
         .set("JWT_ENABLED", format!("{BOM}on\r\n"))

@@ -17,7 +17,7 @@ use crate::support::{Broker, BrokerBuilder, eventually, eventually_within};
 
 /// Returns a new public key and a token that it verifies.
 pub(crate) fn new_key(id: &str) -> (Value, String) {
-    let pair = rcgen::KeyPair::generate().unwrap();
+    let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let [x, y] =
         [1..33, 33..65].map(|range| BASE64_URL_SAFE_NO_PAD.encode(&pair.public_key_raw()[range]));
     let parts = [json!({"alg": "ES256", "kid": id}), json!({"exp": u32::MAX, "role": "admin"})];

@@ -14,7 +14,7 @@ use crate::registry::{Hold, SharedGroup, lock};
 use crate::types::GroupId;
 use queen_types::{MonoTime, RequestError, limits};
 
-pub(crate) type Groups = SmallVec<[Arc<SharedGroup>; 1]>;
+pub(crate) type Groups = SmallVec<Arc<SharedGroup>, 1>;
 
 /// Shards refer to a group by its index, so a deleted group stays listed until a new one replaces it.
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@ use crate::types::GroupId;
 
 /// The first entry is stored inline, because most queues have one group.
 #[derive(Debug)]
-pub(crate) struct PerGroup<T>(SmallVec<[T; 1]>);
+pub(crate) struct PerGroup<T>(SmallVec<T, 1>);
 
 impl<T> PerGroup<T> {
     pub(crate) fn new() -> PerGroup<T> {

@@ -12,7 +12,7 @@ use crate::types::GroupId;
 #[derive(Debug, Default)]
 pub(crate) struct Cursors {
     /// Sorted by id. The first entry is stored inline, because most rings have one group.
-    all: SmallVec<[Cursor; 1]>,
+    all: SmallVec<Cursor, 1>,
     pub(super) dormant: Option<Box<Dormant>>,
     /// Whether [`Self::take_losses`] may return any.
     pub(crate) has_losses: bool,
@@ -104,7 +104,7 @@ impl Cursors {
     }
 
     /// Returns the groups that have lost messages since the last call, with their skips.
-    pub(crate) fn take_losses(&mut self) -> SmallVec<[(GroupId, u64); 4]> {
+    pub(crate) fn take_losses(&mut self) -> SmallVec<(GroupId, u64), 4> {
         self.has_losses = false;
         let mut losses = SmallVec::new();
         self.for_each_awake(|cursor| {
@@ -123,7 +123,7 @@ impl Cursors {
 
     pub(super) fn retain(&mut self, keep: impl FnMut(&mut Cursor) -> bool) {
         self.wake();
-        self.all.retain(keep);
+        self.all.retain_mut(keep);
         if self.all.capacity() > 2 * self.len() {
             self.all.shrink_to_fit();
         }

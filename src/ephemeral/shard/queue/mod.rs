@@ -112,7 +112,7 @@ pub(crate) struct LocalQueue {
     pub(crate) partitions: PartitionMap,
     pub(crate) groups: PerGroup<QueueGroup>,
     /// The groups that hold all partitions, sorted. Only they have ready lists.
-    pub(crate) wildcard_groups: SmallVec<[GroupId; 8]>,
+    pub(crate) wildcard_groups: SmallVec<GroupId, 8>,
     /// Maps names to ids. Built only above `GROUP_INDEX_THRESHOLD` groups.
     group_index: Option<Box<HashMap<Arc<str>, GroupId>>>,
     /// The last value of `SharedQueue::group_replacements` that was applied.

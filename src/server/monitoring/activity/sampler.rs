@@ -281,7 +281,7 @@ fn prometheus_sample(storage: Arc<StorageSample>, series: &[TopQueues; 2], missi
     let [durable, ephemeral] = series.clone();
     Sample {
         ephemeral: Some(ephemeral),
-        durable: Some(durable).filter(|_| storage.tenants.is_some()),
+        durable: storage.tenants.is_some().then_some(durable),
         missing,
         storage,
     }

@@ -1,7 +1,5 @@
 //! Payloads arrive intact or are rejected.
 
-use std::convert::Infallible;
-
 use queen_rpc::{Client, Error, Options, Payload};
 use serde_json::value::RawValue;
 
@@ -60,7 +58,7 @@ async fn typed_rust_handlers_reject_only_numbers_that_would_change() {
     let broker = broker();
     let client = Client::new(&[broker.url()], Options::default()).unwrap();
     let queue = broker.queue("divide").name.clone();
-    let divide = |(a, b, _): (f64, f64, Value)| async move { Ok::<_, Infallible>((a / b, ())) };
+    let divide = |(a, b, _): (f64, f64, Value)| async move { Ok::<_, !>((a / b, ())) };
     let _service = client.serve(&queue, divide, 1).await.unwrap();
     for (arguments, is_accepted) in [
         ("[1,1,null]".to_owned(), true),

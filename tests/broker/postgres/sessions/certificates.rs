@@ -18,7 +18,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 use x509_cert::der::asn1::BitString;
-use x509_cert::der::{Decode, Encode};
+use x509_cert::der::{Any, Decode, Encode, Tagged};
 use x509_cert::{Certificate, Version};
 
 use super::server::{
@@ -59,12 +59,16 @@ impl Identity {
     fn issue_version_1(&self, params: CertificateParams) -> Identity {
         let key = KeyPair::generate().unwrap();
         let signed = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key)).unwrap();
-        let mut certificate = Certificate::from_der(signed.der()).unwrap();
-        certificate.tbs_certificate.version = Version::V1;
-        certificate.tbs_certificate.extensions = None;
-        let signature = self.key.sign(&certificate.tbs_certificate.to_der().unwrap()).unwrap();
-        certificate.signature = BitString::from_bytes(&signature).unwrap();
-        Identity { params, key, der: certificate.to_der().unwrap() }
+        let parts = Vec::<Any>::from_der(signed.der()).unwrap();
+        let [fields, algorithm, _] = parts.try_into().unwrap();
+        // The version and the extensions are the only tagged fields.
+        let mut fields: Vec<Any> = fields.decode_as().unwrap();
+        fields.retain(|field| !field.tag().is_context_specific());
+        let signature = self.key.sign(&fields.to_der().unwrap()).unwrap();
+        let signature = Any::encode_from(&BitString::from_bytes(&signature).unwrap()).unwrap();
+        let der = vec![Any::encode_from(&fields).unwrap(), algorithm, signature].to_der().unwrap();
+        assert_eq!(Certificate::from_der(&der).unwrap().tbs_certificate().version(), Version::V1);
+        Identity { params, key, der }
     }
 
     /// Writes the certificate and its key to a new file, and returns the path.

@@ -564,8 +564,8 @@ fn queue_churn_leaks_nothing() {
             random ^= random << 17;
             shards.name = names[(random >> 8) as usize % names.len()];
             let partition = [HOME_PARTITION, "a"][(random >> 20) as usize % 2];
-            let wait_ms = Some(3_000).filter(|_| random & (1 << 30) != 0);
-            let named = Some(partition).filter(|_| random & (1 << 31) != 0);
+            let wait_ms = (random & (1 << 30) != 0).then_some(3_000);
+            let named = (random & (1 << 31) != 0).then_some(partition);
             let params = PopParams { partition: named, wait_ms, ..ANY };
             match random % 16 {
                 0..6 => {

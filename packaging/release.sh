@@ -33,7 +33,8 @@ done
 cd "$checkout"
 
 require_rust
-require_programs strip:binutils objdump:binutils dpkg-deb:dpkg python3 node:nodejs npm
+require_programs strip:binutils objdump:binutils dpkg-deb:dpkg python3
+require_node
 python3 -m pip --version >/dev/null 2>&1 || apt_install python3-pip
 [ -n "$broker" ] || broker=$(bash packaging/build.sh)
 

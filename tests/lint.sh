@@ -7,7 +7,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tuning/prerequisites.sh
 source tests/lint/new_files.sh
 require_venv
-require_programs git node:nodejs npm shellcheck
+require_programs git shellcheck
+require_node
 
 tools=$target_dir/lint
 [ -x "$tools/venv/bin/pip" ] || python3 -m venv "$tools/venv"
@@ -25,7 +26,7 @@ fi
 ruff check
 ruff format --check
 biome check --error-on-warnings
-tsc --noEmit --strict --target es2022 --module preserve tests/clients/queues/types.ts
+tsc --noEmit --strict --target es2024 --module preserve tests/clients/queues/types.ts
 MYPYPATH=clients/python mypy --strict --python-version 3.10 --follow-imports silent --cache-dir "$tools/mypy_cache" \
   tests/clients/queues/signatures.py
 check_new_files "$tools"

@@ -13,7 +13,8 @@ source tuning/prerequisites.sh
 
 require_rust
 require_postgresql
-require_programs systemd-analyze:systemd ps:procps setpriv:util-linux readelf:binutils curl python3 node:nodejs npm
+require_programs systemd-analyze:systemd ps:procps setpriv:util-linux readelf:binutils curl python3
+require_node
 require_venv
 no_proxy=${no_proxy:-${NO_PROXY:-}}
 export no_proxy=127.0.0.1${no_proxy:+,$no_proxy}

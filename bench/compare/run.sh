@@ -6,7 +6,8 @@ source "$here/../../tuning/prerequisites.sh"
 
 require_rust
 require_postgresql
-require_programs python3 node:nodejs npm openssl wrk
+require_programs python3 openssl wrk
+require_node
 [[ "$*" == *--nats-server* ]] || require_programs nats-server
 [[ "$*" == *--redis-server* ]] || require_programs redis-check-rdb:redis-tools
 require_venv

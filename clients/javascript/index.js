@@ -21,7 +21,7 @@ const FORWARDING_DELAY_MAX_MS = 500;
 const HEADERS = { "user-agent": "queen-rpc", "accept-encoding": "identity" };
 
 /** Node.js abandons an address when it tries the next, so that delay must grow with the timeout. */
-const tcpOptions = (timeoutMs) => ({ autoSelectFamily: true, autoSelectFamilyAttemptTimeout: timeoutMs >> 3 });
+const tcpOptions = (timeoutMs) => ({ autoSelectFamilyAttemptTimeout: timeoutMs >> 3 });
 
 /** Adds what a browser hides: the progress of a large message, and why a handshake failed. */
 class Socket extends WebSocket {
@@ -71,7 +71,7 @@ async function createFetch(tls, signal) {
     try {
       const httpSocket = proxy && (await promisify(tunnel(proxy, false, tcp, timeout))(address));
       if (proxy && target.protocol === "http:") return httpSocket.once("close", stopListening);
-      const openSocket = promisify(buildConnector({ ...tcp, ...tls, timeout }));
+      const openSocket = promisify(buildConnector({ ...tcp, ...tls, timeout, allowH2: false }));
       const socket = await openSocket({ ...target, servername: null, httpSocket });
       return socket.once("close", stopListening);
     } catch (error) {
@@ -81,7 +81,8 @@ async function createFetch(tls, signal) {
     }
   }
 
-  const dispatcher = new Agent({ connect: callbackify(connect), headersTimeout: 0 });
+  // A proxy limits the streams of an HTTP/2 connection, so long polls could hold back acks.
+  const dispatcher = new Agent({ connect: callbackify(connect), headersTimeout: 0, allowH2: false });
   return async (url, options) => {
     const response = await request(url, { ...options, headers: { ...options.headers, ...HEADERS }, dispatcher });
     return { status: response.statusCode, type: response.headers["content-type"], text: await response.body.text() };
@@ -124,14 +125,13 @@ function defaultToken() {
   return read;
 }
 
-/** Before Node.js 24, this slows down promises, but only once the first handler has run. */
 const scopes = new AsyncLocalStorage();
 
 // This module may be imported on demand, during a request. Node.js has no function that returns an
 // empty context, so this clears the stores that the resource has captured.
 const emptyContext = new AsyncResource("queen");
 for (const key of Object.getOwnPropertySymbols(emptyContext)) {
-  if (["kResourceStore", "context_frame"].includes(key.description)) emptyContext[key] = undefined;
+  if (key.description === "context_frame") emptyContext[key] = undefined;
 }
 
 function isolate(callback, scope) {

@@ -76,7 +76,8 @@ run_program() {
 }
 
 install_prerequisites() {
-  require_programs curl node:nodejs npm setsid:util-linux
+  require_programs curl setsid:util-linux
+  require_node
   require_venv
   require_postgresql
   local sources=(requirements.txt package.json "$checkout"/clients/{python/queen_rpc/*.py,javascript/*.js})

@@ -527,3 +527,31 @@ fn next_run_restores_createcluster_conf_after_a_kill() {
         }
     }
 }
+
+/// Runs `require_node` with Node.js 18 on the path and a local mirror, and returns its stdout.
+fn install_node(host: &FakeHost, after_packing: &str) -> String {
+    let script = r#"export CARGO_TARGET_DIR=$1/target NODEJS_ORG_MIRROR=file://$1
+source tuning/prerequisites.sh
+cd "$1/latest-v26.x" && chmod +x ../old/* new/bin/* && PATH=$1/old:$PATH
+for name in node-v26.1.0-linux-{x64,arm64}; do tar -czf "$name.tar.gz" --transform "s/^new/$name/" new; done
+sha256sum node-*.tar.gz >SHASUMS256.txt
+eval "$2"
+require_node && node || echo failed
+ls "$target_dir""#;
+    let mut command = Command::new("bash");
+    command.args(["-c", script, "bash", host.path(), after_packing]).current_dir(project_root());
+    String::from_utf8_lossy_owned(command.output().expect("bash is installed").stdout)
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn old_node_is_replaced_by_a_verified_download() {
+    let host = FakeHost::new(&[
+        ("old/node", "#!/bin/sh\necho 18"),
+        ("old/npm", ""),
+        ("latest-v26.x/new/bin/node", "#!/bin/sh\necho 26"),
+    ]);
+    assert_eq!(install_node(&host, "truncate --size +512 node-*.tar.gz"), "failed\n");
+    assert_eq!(install_node(&host, ""), "26\nnode\n");
+    assert_eq!(install_node(&host, "rm SHASUMS256.txt"), "26\nnode\n");
+}

@@ -4,7 +4,8 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 source tuning/prerequisites.sh
 source tests/support/playwright.sh
-require_programs node:nodejs npm nginx openssl
+require_programs nginx openssl
+require_node
 (cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund)
 
 export QUEEN_CORS_ORIGINS=http://app.example QUEEN_TENANCY_HEADER=on QUEEN_EPHEMERAL_REQUIRE_GRANT=off

@@ -5,9 +5,9 @@ import { resolve } from "node:path";
 
 const GLOBALS = {
   // The library and its examples also run in browsers.
-  node: { types: ["node"], lib: ["es2022", "esnext.disposable", "dom"] },
-  browser: { types: [], lib: ["es2022", "dom"] },
-  k6: { types: ["k6", resolve("tests/lint/k6.d.ts")], lib: ["es2022"] },
+  node: { types: ["node"], lib: ["es2024", "esnext.disposable", "dom"] },
+  browser: { types: [], lib: ["es2024", "dom"] },
+  k6: { types: ["k6", resolve("tests/lint/k6.d.ts")], lib: ["es2024"] },
 };
 
 const [runtime, ...files] = process.argv.slice(2);
@@ -18,7 +18,7 @@ const compilerOptions = {
   checkJs: false,
   strict: true,
   noEmit: true,
-  target: "es2022",
+  target: "es2024",
   module: "preserve",
   moduleDetection: "force",
   ...GLOBALS[runtime],

@@ -34,7 +34,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 require_rust
 require_postgresql
-require_programs python3 node:nodejs npm
+require_programs python3
+require_node
 if [ -z "$broker" ]; then
   cargo build --release --locked --bin queen
   broker=$target_dir/release/queen

@@ -91,12 +91,12 @@ install_python_packages() {
   say "installing the Python packages"
   { [ -x "$venv/bin/pip" ] || python3 -m venv "$venv"; } &&
     "$venv/bin/python" -m pip install --quiet --disable-pip-version-check queen-mq==2.6.0 --editable clients/python \
-      gunicorn==27.0.1 uvicorn==0.58.0 pytest==9.2.0 opentelemetry-sdk==1.45.2 \
+      gunicorn==27.0.1 uvicorn==0.59.1 pytest==9.2.0 opentelemetry-sdk==1.46.2 \
       django==5.2.20 gevent==26.9.0 pyuwsgi==2.0.31 pydantic==2.14.4 'numpy>=2.2,<3'
 }
 
 install_node_packages() {
-  require_programs node:nodejs npm || return 1
+  require_node || return 1
   say "installing the JavaScript packages"
   (cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund)
 }

@@ -6,6 +6,7 @@ import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { getEventListeners, once } from "node:events";
 import { cpSync, createReadStream, readFileSync } from "node:fs";
 import { createServer } from "node:http";
+import { createSecureServer } from "node:http2";
 import { connect } from "node:net";
 import { dirname, join } from "node:path";
 import { pipeline } from "node:stream";
@@ -43,6 +44,19 @@ const checks = {
         assert.equal(tunnels.delete(new URL(target).host), Boolean(variable));
       }
     }
+  },
+
+  async requestsAvoidHttp2(_client, queue) {
+    const [cert, key] = [certificate, join(dirname(certificate), "key")].map((path) => readFileSync(path));
+    const versions = [];
+    const server = createSecureServer({ cert, key, allowHTTP1: true }, ({ httpVersion }, response) => {
+      versions.push(httpVersion);
+      response.writeHead(201, { "content-type": "application/json" }).end('{"pushed":1}');
+    });
+    const client = new Client(`https://${await listen(server)}`, { tls: { ca: cert, servername: "queen.test" } });
+    await client.ephemeral.push(queue, 1, LONG);
+    await client.close();
+    assert.deepEqual(versions, ["1.1"]);
   },
 
   async rejectedTokenIsReplacedOnceForAllRequests() {

@@ -62,7 +62,8 @@ train() {
   progress "training (step 2 of 3)"
   rm -rf "$raw"
   QUEEN_PG_BIN=$(postgresql_bin_dir) TMPDIR=$(fast_temp_dir) python3 -B packaging/training/main.py "$out/queen-instrumented"
-  "$llvm_profdata" merge --output "$profile" "$raw"/*.profraw
+  # A host with AVX-512 never runs this function, and counts of zero would get it optimized for size.
+  "$llvm_profdata" merge --no-function scan_with_avx2 --output "$profile" "$raw"/*.profraw
 }
 
 out=$target_dir/tuned

@@ -8,20 +8,20 @@ use std::ops::{BitAnd, BitOr, BitXor, Not};
 
 use super::WORD_BITS;
 
-pub(super) const LANES: usize = 8;
-/// The bytes of text that a vector stands for.
-pub(super) const VECTOR_BYTES: usize = LANES * WORD_BITS;
 /// The rules form long chains of dependent operations, so a chunk has vectors that can overlap.
 const VECTORS: usize = 2;
-pub(super) const CHUNK_BYTES: usize = VECTORS * VECTOR_BYTES;
-pub(super) const CHUNK_WORDS: usize = VECTORS * LANES;
 
-/// Eight lanes of 64 bits, which are zero by default. A `u8` is a set of lanes.
+/// Up to eight lanes of 64 bits, which are zero by default. A `u8` is a set of lanes.
 pub(super) trait Vector: Copy + Default {
+    const LANES: usize;
+    /// The bytes of text that a vector stands for.
+    const BYTES: usize = Self::LANES * WORD_BITS;
+    const CHUNK_BYTES: usize = VECTORS * Self::BYTES;
+
     /// Reads the start of `text`, padded with spaces. Vector `i` has bit `i` of each byte.
     fn transpose(text: &[u8]) -> [Self; 8];
     fn splat(lane: u64) -> Self;
-    fn lanes(self) -> [u64; LANES];
+    fn lanes(self) -> impl AsRef<[u64]>;
     fn and(self, other: Self) -> Self;
     fn or(self, other: Self) -> Self;
     fn xor(self, other: Self) -> Self;
@@ -35,6 +35,7 @@ pub(super) trait Vector: Copy + Default {
     fn lanes_below(self, other: Self) -> u8;
     fn lanes_of_ones(self) -> u8;
     fn lanes_with_high_bit(self) -> u8;
+    /// Like [`Self::invert`], it ignores lanes that the vector does not have.
     fn increment(self, lanes: u8) -> Self;
     fn invert(self, lanes: u8) -> Self;
 }
@@ -49,7 +50,7 @@ impl<V: Vector> Bits<V> {
     pub(super) fn transpose(text: &[u8]) -> [Self; 8] {
         let mut streams = [Self::default(); 8];
         for index in 0..VECTORS {
-            let vectors = V::transpose(&text[text.len().min(index * VECTOR_BYTES)..]);
+            let vectors = V::transpose(&text[text.len().min(index * V::BYTES)..]);
             for bit in 0..8 {
                 streams[bit].0[index] = vectors[bit];
             }
@@ -80,7 +81,7 @@ impl<V: Vector> Bits<V> {
     #[inline(always)]
     pub(super) fn append_to(self, words: &mut Vec<u64>) {
         for vector in self.0 {
-            words.extend_from_slice(&vector.lanes());
+            words.extend_from_slice(vector.lanes().as_ref());
         }
     }
 }
@@ -199,7 +200,7 @@ impl Carry {
             let full = u32::from(lanes.lanes_of_ones());
             // A carry passes through full lanes as it does through the set bits of a small sum.
             let carried = 2 * overflows + full + self.0;
-            self.0 = carried >> LANES;
+            self.0 = carried >> V::LANES;
             sum.0[index] = lanes.increment((carried ^ full) as u8);
         }
         sum
@@ -221,8 +222,8 @@ impl Parity {
     #[inline(always)]
     pub(super) fn prefix_xor<V: Vector>(&mut self, mut marks: Bits<V>) -> Bits<V> {
         /// For each set of lanes, bit `i` is set if an odd number of them are below `i`.
-        static ODD_BELOW: [i16; 1 << LANES] = {
-            let mut table = [0; 1 << LANES];
+        static ODD_BELOW: [i16; 1 << u8::BITS] = {
+            let mut table = [0; 1 << u8::BITS];
             let mut lanes = 1;
             while lanes < table.len() {
                 table[lanes] = table[lanes & (lanes - 1)] ^ (-2 << lanes.trailing_zeros());
@@ -233,7 +234,7 @@ impl Parity {
         for vector in &mut marks.0 {
             let lanes = vector.prefix_xor_lanes();
             let inverted = i32::from(ODD_BELOW[usize::from(lanes.lanes_with_high_bit())]) ^ self.0;
-            self.0 = inverted >> LANES;
+            self.0 = inverted >> V::LANES;
             *vector = lanes.invert(inverted as u8);
         }
         marks

@@ -1,4 +1,4 @@
-//! Validates all payloads of a body in one pass, with AVX-512, and records where each one ends.
+//! Validates all payloads of a body in one pass, with vector instructions, and records where each one ends.
 //!
 //! The text is read in chunks, as *bit streams* in which bit `i` stands for byte `i`. Each class of
 //! bytes is a stream, and each rule of the grammar an equation on streams. So a rule costs the same
@@ -7,8 +7,6 @@
 //! The pass starts at the first payload, and ends at the first error or at a level that it cannot
 //! count. It reports neither: a payload that is not in the outline is left to the other scanners.
 
-#[cfg(target_arch = "x86_64")]
-mod avx512;
 #[cfg(any(target_arch = "x86_64", test))]
 mod bits;
 #[cfg(test)]
@@ -17,6 +15,8 @@ mod model;
 mod outline_test;
 #[cfg(any(target_arch = "x86_64", test))]
 mod rules;
+#[cfg(target_arch = "x86_64")]
+mod x86;
 
 const WORD_BITS: usize = u64::BITS as usize;
 
@@ -32,7 +32,7 @@ impl Outline {
     /// another scanner is faster for this text.
     pub(super) fn of(text: &[u8]) -> Outline {
         #[cfg(target_arch = "x86_64")]
-        if let Some(brackets) = avx512::outer_brackets(text) {
+        if let Some(brackets) = x86::outer_brackets(text) {
             return Outline { text_bytes: text.len(), brackets };
         }
         Outline { text_bytes: text.len(), brackets: Vec::new() }

@@ -3,7 +3,9 @@
 use std::array::from_fn;
 
 use super::WORD_BITS;
-use super::bits::{LANES, VECTOR_BYTES, Vector};
+use super::bits::Vector;
+
+const LANES: usize = 8;
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Model([u64; LANES]);
@@ -23,12 +25,14 @@ fn is_in(lanes: u8, lane: usize) -> bool {
 }
 
 impl Vector for Model {
+    const LANES: usize = LANES;
+
     fn transpose(text: &[u8]) -> [Model; 8] {
         let mut vectors: [Model; 8] = from_fn(|bit| {
             let is_set_in_padding = (b' ' >> bit) & 1 == 1;
             Model::splat(if is_set_in_padding { u64::MAX } else { 0 })
         });
-        for (at, &byte) in text.iter().enumerate().take(VECTOR_BYTES) {
+        for (at, &byte) in text.iter().enumerate().take(Self::BYTES) {
             let mut differences = byte ^ b' ';
             while differences != 0 {
                 let bit = differences.trailing_zeros() as usize;
@@ -43,7 +47,7 @@ impl Vector for Model {
         Model([lane; LANES])
     }
 
-    fn lanes(self) -> [u64; LANES] {
+    fn lanes(self) -> impl AsRef<[u64]> {
         self.0
     }
 

@@ -1,14 +1,17 @@
-//! Compares outlines with `serde_json`, for the model and, where the CPU has it, for AVX-512.
+//! Compares outlines with `serde_json`, for the model and, where the CPU has it, for AVX-512 and AVX2.
 
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use serde::de::IgnoredAny;
 
-use super::bits::{CHUNK_BYTES, VECTOR_BYTES};
+use super::bits::Vector;
 use super::model::Model;
 use super::rules::{LEVEL_MAX, outer_brackets};
 use super::{Outline, WORD_BITS};
 use crate::scan::value;
+
+const VECTOR_BYTES: usize = Model::BYTES;
+const CHUNK_BYTES: usize = Model::CHUNK_BYTES;
 
 const SAMPLE: &str = concat!(
     r#"{"a": [0, -1.5e+3,20E2,true,false,null, {},[ ]],"[k" :"#,
@@ -20,7 +23,9 @@ const EDITS: &str = "[]{}:,\"\\ \n09/-+.eEutx\x1fé";
 fn outline(text: &str) -> Outline {
     let brackets = outer_brackets::<Model>(text.as_bytes());
     #[cfg(target_arch = "x86_64")]
-    if let Some(actual) = super::avx512::outer_brackets_of_any(text.as_bytes()) {
+    for mut actual in super::x86::outer_brackets_of_any(text.as_bytes()).into_iter().flatten() {
+        // The last chunk of a narrower vector can end earlier.
+        actual.resize(actual.len().max(brackets.len()), 0);
         assert_eq!(actual, brackets, "{text}");
     }
     Outline { text_bytes: text.len(), brackets }
@@ -81,6 +86,7 @@ fn agrees_with_serde_json_after_any_edit_near_a_border() {
             .chain([before.to_owned(), format!("{before}{after}")]);
         for items in edits {
             check_across(2 * WORD_BITS, &items, at);
+            check_across(VECTOR_BYTES / 2, &items, at);
             check_across(VECTOR_BYTES, &items, at);
             for split in at.saturating_sub(1)..=at + 1 {
                 check_across(CHUNK_BYTES, &items, split);
@@ -153,17 +159,20 @@ fn keeps_the_payloads_before_an_error() {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
-fn leaves_long_strings_to_the_other_scanners() {
-    let is_outlined = |item: &str| {
-        let text = format!("[{}]", [item; 20].join(","));
+fn leaves_to_the_other_scanners_what_they_scan_faster() {
+    let are_outlined = |item: &str, count| {
+        let text = format!("[{}]", vec![item; count].join(","));
         Outline::of(text.as_bytes()).container(text.as_bytes()).is_some()
     };
+    let is_outlined = |item: &str| are_outlined(item, 20);
+    assert_eq!(are_outlined(SAMPLE, 200), super::x86::has_avx2());
     let numbers = ["1.5"; 300].join(",");
     for item in [SAMPLE, &numbers] {
-        assert_eq!(is_outlined(item), super::avx512::is_supported());
+        assert_eq!(is_outlined(item), super::x86::has_avx512());
     }
     for text in ["x".repeat(400), "some, words".repeat(100), numbers] {
-        assert!(!is_outlined(&format!(r#"{{"id":1,"text":"{text}"}}"#)));
+        let item = format!(r#"{{"id":1,"text":"{text}"}}"#);
+        assert!(!is_outlined(&item) && !are_outlined(&item, 200));
     }
 }
 

@@ -5,7 +5,8 @@
 
 use std::mem::replace;
 
-use super::bits::{Bits, CHUNK_BYTES, CHUNK_WORDS, Carry, Parity, Tail, Vector};
+use super::WORD_BITS;
+use super::bits::{Bits, Carry, Parity, Tail, Vector};
 
 /// The counter of levels wraps around. Payloads start at level 1, and the containers around them
 /// have the levels 0, 15, 14 and 13.
@@ -23,8 +24,8 @@ pub(super) fn outer_brackets<V: Vector>(text: &[u8]) -> Vec<u64> {
     let mut nesting = Nesting::default();
     // The first bracket is checked like the value after a colon.
     let mut grammar = Grammar { after_separator: Carry::SET, ..Grammar::default() };
-    let mut brackets = Vec::with_capacity(text.len().div_ceil(CHUNK_BYTES) * CHUNK_WORDS);
-    for chunk in text.chunks(CHUNK_BYTES) {
+    let mut brackets = Vec::with_capacity(text.len().next_multiple_of(V::CHUNK_BYTES) / WORD_BITS);
+    for chunk in text.chunks(V::CHUNK_BYTES) {
         let bytes = Bytes(Bits::transpose(chunk));
         let tokens = strings.tokens(&bytes);
         let scope = nesting.advance(&tokens);

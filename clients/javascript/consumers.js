@@ -263,7 +263,7 @@ export class Subscription extends Feed {
   }
 
   async read() {
-    for (let item; (item = this.take()) || !this.hasEnded; ) {
+    for (let item; (item = this.take()) || !this.hasEnded;) {
       const value = item && item !== GAP ? this.#decode(item) : undefined;
       if (value !== undefined) return { value, done: false };
       await (item ? this.#gapHandler.call(undefined) : this.changed());

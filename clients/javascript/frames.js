@@ -61,7 +61,7 @@ class Frame {
 /** Calls `onFrame` for each frame of a binary message. */
 export function readFrames(bytes, onFrame) {
   const view = viewOf(bytes);
-  for (let start = 0; start < bytes.length; ) {
+  for (let start = 0; start < bytes.length;) {
     const frame = new Frame(bytes, view, start);
     if (frame.end > bytes.length) throw new RangeError("a data frame is cut short");
     start = frame.end;

@@ -156,7 +156,7 @@ export class Http {
     const fetch = await this.fetch;
     const deadline = shouldRetry ? Infinity : performance.now() + (timeoutMs ?? TIMEOUT_MS) + request.waitMs;
     const attempt = () => this.#attempt(fetch, request, deadline);
-    for (const backoff = new Backoff(); ; ) {
+    for (const backoff = new Backoff(); ;) {
       try {
         // A long poll would keep others waiting.
         return await (request.waitMs ? attempt() : limit.run(attempt, deadline, request.signals[0]));

@@ -183,7 +183,7 @@ export class LockHolder {
   async #hold() {
     const leftMs = () => this.#expiresAt - performance.now();
     const renewalLeftMs = this.#ttlSeconds * 1000 * (1 - 1 / RENEWALS_PER_TTL);
-    for (let failures = 0; !this.#isLost(); ) {
+    for (let failures = 0; !this.#isLost();) {
       const delayMs = failures ? backoffMs(failures) : leftMs() - renewalLeftMs;
       if (!(await this.#sleep(Math.min(delayMs, leftMs())))) return;
       try {

@@ -81,7 +81,7 @@ async function makeCalls(operation, lane) {
 }
 
 async function publish(topic) {
-  for (let series = 0, n = 0; !stopping; ) {
+  for (let series = 0, n = 0; !stopping;) {
     const id = `${name}/${topic}.${series}/${n++}`;
     const publishing = client.publish(`topic.${topic}`, id, TIMEOUT);
     if (!(await attempt("publish", topic, id, publishing))) [series, n] = [series + 1, 0];

@@ -31,7 +31,7 @@ function encode(frames) {
 
 function decode(buffer) {
   const frames = [];
-  for (let at = 0; at < buffer.byteLength; ) {
+  for (let at = 0; at < buffer.byteLength;) {
     const header = new DataView(buffer, at, HEADER_BYTES);
     const [id, member, value, headersBytes, payloadBytes] = [4, 8, 12, 16, 20].map((offset) =>
       header.getUint32(offset, true),

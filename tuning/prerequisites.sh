@@ -6,6 +6,8 @@ set -euo pipefail
 checkout=$(realpath "$(dirname "${BASH_SOURCE[0]}")/..")
 # Holds the builds, and the tools that the scripts install.
 target_dir=$(cd "$checkout" && realpath -m "${CARGO_TARGET_DIR:-target}")
+# Where `require_node` installs. Scripts that run after it need it too.
+PATH=$target_dir/node/bin:$PATH
 
 say() {
   printf '==> %s\n' "$*" >&2
@@ -114,8 +116,6 @@ download_node() (
 require_node() {
   local major
   major=$(sed -n 's/.*"node": ">=\([0-9]*\)".*/\1/p' "$checkout/clients/javascript/package.json")
-  has_node "$major" && return 0
-  PATH=$target_dir/node/bin:$PATH
   has_node "$major" && return 0
   say "installing Node.js $major into $target_dir/node"
   require_programs curl update-ca-certificates:ca-certificates && download_node "$major" "$target_dir/node" && hash -r &&

@@ -530,9 +530,9 @@ fn next_run_restores_createcluster_conf_after_a_kill() {
 
 /// Runs `require_node` with Node.js 18 on the path and a local mirror, and returns its stdout.
 fn install_node(host: &FakeHost, after_packing: &str) -> String {
-    let script = r#"export CARGO_TARGET_DIR=$1/target NODEJS_ORG_MIRROR=file://$1
+    let script = r#"export CARGO_TARGET_DIR=$1/target NODEJS_ORG_MIRROR=file://$1 PATH=$1/old:$PATH
 source tuning/prerequisites.sh
-cd "$1/latest-v26.x" && chmod +x ../old/* new/bin/* && PATH=$1/old:$PATH
+cd "$1/latest-v26.x" && chmod +x ../old/* new/bin/*
 for name in node-v26.1.0-linux-{x64,arm64}; do tar -czf "$name.tar.gz" --transform "s/^new/$name/" new; done
 sha256sum node-*.tar.gz >SHASUMS256.txt
 eval "$2"
@@ -553,5 +553,6 @@ fn old_node_is_replaced_by_a_verified_download() {
     ]);
     assert_eq!(install_node(&host, "truncate --size +512 node-*.tar.gz"), "failed\n");
     assert_eq!(install_node(&host, ""), "26\nnode\n");
-    assert_eq!(install_node(&host, "rm SHASUMS256.txt"), "26\nnode\n");
+    // A later script finds it without `require_node`.
+    assert_eq!(install_node(&host, "node; exit"), "26\n");
 }

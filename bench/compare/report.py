@@ -507,7 +507,7 @@ def benchmark_sections(parts, rows, versions):
             caption = f"{describe_rounds(results)} The other server is {results['nginx']}."
             sections[part] = [caption, reference_table(results["rows"])]
         elif part == "replay":
-            caption = f"The servers are {results['servers']}, and the processor {results['avx512']} AVX-512."
+            caption = f"The servers are {results['servers']}, and the processor of a run {results['avx512']} AVX-512."
             peers, builds = replay_tables(results["rows"])
             sections[part] = [f"{describe_rounds(results)} {caption}", peers]
             sections["builds"] = [builds]

@@ -43,10 +43,16 @@ fn repeated_call_may_reach_the_service_before_its_refusal() {
     });
 
     let worker_hold = broker.hold_shard(WORKER);
-    let [assigned, attempts] = [SERVICE, CALLER].map(|shard| frames_sent(&mut observer, shard));
+    let attempts = frames_sent(&mut observer, CALLER);
     send(&mut caller, &queue, json!({"payload": [payload.repeat(6)]}));
-    eventually("the call is assigned", || frames_sent(&mut observer, SERVICE) > assigned);
-    observer.get(&format!("/api/v1/ephemeral/queues/{}/members", queue.name)).expect(200);
+    eventually("the call is sent", || frames_sent(&mut observer, CALLER) > attempts);
+    // The service takes the call before the second request, and has assigned it before the third.
+    // Its own count of frames cannot show that, because it may still be assigning the filler's calls.
+    // While those crowd the channel, a request is rejected without reaching the service.
+    let members = format!("/api/v1/ephemeral/queues/{}/members", queue.name);
+    for _ in 0..3 {
+        eventually("the service responds", || observer.get(&members).status == 200);
+    }
     let service_hold = broker.hold_shard(SERVICE);
     drop(worker_hold);
     eventually("the call is repeated", || frames_sent(&mut observer, CALLER) >= attempts + 2.0);

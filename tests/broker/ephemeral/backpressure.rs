@@ -1,7 +1,5 @@
 //! Work for a shard that is behind waits, and is rejected only if that shard has stalled.
 
-use nix::sys::ptrace;
-use nix::sys::wait::{WaitPidFlag, waitpid};
 use queen_ephemeral::routing;
 use queen_types::limits::{PIPELINE_REQUESTS_MAX, REQUEST_CHANNEL_SLOTS};
 use queen_types::{DEFAULT_PARTITION, TenantId};
@@ -47,8 +45,7 @@ fn hops(observer: &mut Client) -> usize {
 fn with_full_channel(broker: &Broker, action: impl FnOnce(&mut Client)) {
     let mut fillers = clients_of_shard_0(broker, FILLERS + 1);
     let mut observer = fillers.pop().unwrap();
-    let shard = broker.stop_thread("shard-1");
-    waitpid(shard, Some(WaitPidFlag::__WALL)).unwrap();
+    let shard = broker.hold_shard(1);
     let before = hops(&mut observer);
     // Pushes with a TTL are not joined, so each takes a slot.
     let push = json!({"queue": queue_on(1), "ttlMs": 600_000, "messages": [{"payload": 1}]});
@@ -58,7 +55,7 @@ fn with_full_channel(broker: &Broker, action: impl FnOnce(&mut Client)) {
     }
     eventually("the channel is full", || hops(&mut observer) >= before + REQUEST_CHANNEL_SLOTS);
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| action(&mut observer)));
-    ptrace::detach(shard, None).unwrap();
+    drop(shard);
     result.unwrap();
     for filler in &mut fillers {
         (0..PIPELINE_REQUESTS_MAX).for_each(|_| _ = filler.read().expect(201));

@@ -48,10 +48,8 @@ fn repeated_call_may_reach_the_service_before_its_refusal() {
     eventually("the call is sent", || frames_sent(&mut observer, CALLER) > attempts);
     // The service takes the call before the second request, and has assigned it before the third.
     // Its own count of frames cannot show that, because it may still be assigning the filler's calls.
-    // While those crowd the channel, a request is rejected without reaching the service.
-    let members = format!("/api/v1/ephemeral/queues/{}/members", queue.name);
     for _ in 0..3 {
-        eventually("the service responds", || observer.get(&members).status == 200);
+        observer.get(&format!("/api/v1/ephemeral/queues/{}/members", queue.name)).expect(200);
     }
     let service_hold = broker.hold_shard(SERVICE);
     drop(worker_hold);

@@ -1,7 +1,5 @@
 //! The end of a call does not wake the home shard of its service, unless another call waits.
 
-use nix::sys::ptrace;
-use nix::sys::wait::{WaitPidFlag, waitpid};
 use serde_json::json;
 
 use crate::support::cores::CorePool;
@@ -65,12 +63,11 @@ fn finished_call_does_not_overtake_the_departure_of_its_worker() {
     let RemoteService { broker, mut session, name, worker } = RemoteService::start();
     let ids = session.call_all([1, 2].map(|number| Frame::call(&name, number)));
     let running = session.next_call();
-    let home = broker.stop_thread("shard-1");
-    waitpid(home, Some(WaitPidFlag::__WALL)).unwrap();
+    let home = broker.hold_shard(1);
     session.send(json!({"op": "unserve", "id": 99, "member": worker}));
     session.send_data([running.echo()]);
     assert_eq!(session.reply(ids[0]), 1);
-    ptrace::detach(home, None).unwrap();
+    drop(home);
     assert_eq!(session.result(&json!(99))["status"], 200);
     assert_eq!(session.received_calls(), []);
 }

@@ -24,6 +24,7 @@ pub(super) fn start(handler: &RequestHandler, head: &Head<'_>, run: &mut Run<'_,
     let mut pushes = PendingPushes { handler, tenant, now: runtime::now(), joined: None };
     while let Some((request_id, body)) = run.take(|| handler.recorder.begin(route.index())) {
         handler.counters.requests.add(1);
+        handler.event_loop.record_body(body);
         if handler.router.tenancy {
             handler.connections.set_tenant(request_id, tenant);
         }

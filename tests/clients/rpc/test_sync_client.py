@@ -72,7 +72,7 @@ def test_both_libraries_declare_the_documented_error_codes():
 
     declaration = re.search(r"type ErrorCode =([^;]*);", (ROOT / "clients/javascript/index.d.ts").read_text())[1]
     assert tuple(re.findall(r'"(\w+)"', declaration)) == get_args(queen_rpc.ErrorCode)
-    documented = table("reference/calls.md", "Errors", 1) | table("reference/http-api.md", "Errors", 2)
+    documented = table("reference/libraries.md", "Errors", 1) | table("reference/http-api.md", "Errors", 2)
     documented |= table("guides/transactions.md", "Rollbacks", 1)
     assert documented - set(get_args(queen_rpc.ErrorCode)) == {"invalid_payload"}  # It is a handler's code.
 

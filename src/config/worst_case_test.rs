@@ -1,4 +1,4 @@
-//! Evaluates the table of the worst-case memory in `docs/operations/security.md` with the default settings.
+//! Evaluates the table of the worst-case memory in `docs/internals/limits.md` with the default settings.
 
 use std::fs;
 
@@ -53,7 +53,7 @@ fn evaluate(words: &mut std::str::SplitWhitespace<'_>) -> u64 {
 fn documented_worst_case_follows_from_the_defaults() {
     let page = fs::read_to_string(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/operations/security.md"
+        "/../../docs/internals/limits.md"
     ));
     let page = page.unwrap();
     let (_, section) = page.split_once("### Worst case").unwrap();

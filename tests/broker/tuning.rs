@@ -133,7 +133,7 @@ fn guides_print_the_layout_with_the_affinity_of_the_service() {
     for path in [
         "tuning/README.md",
         "tuning/check.sh",
-        "docs/operations/load-testing.md",
+        "bench/README.md",
         "docs/reference/configuration.md",
     ] {
         let page = fs::read_to_string(project_root().join(path)).expect("read page");

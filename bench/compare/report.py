@@ -510,7 +510,7 @@ def benchmark_sections(parts, rows, versions):
             caption = f"The servers are {results['servers']}, and the processor of a run {results['avx512']} AVX-512."
             peers, builds = replay_tables(results["rows"])
             sections[part] = [f"{describe_rounds(results)} {caption}", peers]
-            sections["builds"] = [builds]
+            sections["builds"] = [describe_builds(results["rows"]), builds]
         elif part in ("keys", "scaling"):
             sections[part] = [describe_rounds(results), reference_table(results["rows"])]
         elif timed := [row for row in results["rows"] if row["metric"] in MEASURES]:

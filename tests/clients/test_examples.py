@@ -7,9 +7,10 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
-import tempfile
+import threading
 import time
 import uuid
 from contextlib import ExitStack
@@ -17,6 +18,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from queen_rpc import SyncClient
 
 ROOT = Path(__file__).parents[2]
 URL = os.environ["QUEEN_URL"]
@@ -27,6 +29,7 @@ TIMEOUT_S = 30
 # Inserted into a handler, so that the signal arrives while it runs. A launcher sends it again.
 SIGTERM = "import os" + 2 * "; os.kill(os.getpid(), 15); await asyncio.sleep(0.1)"
 UNIQUE = "{uuid.uuid4().hex[:8]}"
+CACHE = "clients/python/examples/cache_invalidation.py"
 api = httpx.Client(base_url=f"{URL}/api/v1", timeout=TIMEOUT_S, trust_env=False)
 
 
@@ -165,10 +168,9 @@ def test_inbox_responder_replies_at_sigterm():
     assert "2 + 3 = 5" in run(source("examples/inbox.py", {line: f"{line}; {SIGTERM}"}))
 
 
-@pytest.mark.parametrize("path", ["docs/guides/topics.md", "clients/python/examples/cache_invalidation.py"])
-def test_cache_is_invalidated_after_a_bad_key(path):
+def test_cache_is_invalidated_after_a_bad_key():
     line = 'await client.publish("prices.changed", "tea")'
-    run(source(path, {line: f'await client.publish("prices.changed", []); {line}'}, containing=line))
+    run(source(CACHE, {line: f'await client.publish("prices.changed", []); {line}'}))
 
 
 CANCEL_THE_FIRST_READER = """
@@ -195,9 +197,8 @@ asyncio.run(check())
 """
 
 
-@pytest.mark.parametrize("path", ["docs/guides/topics.md", "clients/python/examples/cache_invalidation.py"])
-def test_cache_answers_other_readers_when_the_first_cancels(path):
-    run(source(path, {"asyncio.run(main())": CANCEL_THE_FIRST_READER}, containing="evict_if_failed"))
+def test_cache_answers_other_readers_when_the_first_cancels():
+    run(source(CACHE, {"asyncio.run(main())": CANCEL_THE_FIRST_READER}))
 
 
 # Wraps a handler so that its first job is dead-lettered after it has run.
@@ -234,7 +235,7 @@ def test_idempotency_key_survives_a_replay(start, name):
 
 def test_result_is_found_after_a_replay(start, name):
     edits = {'"sums"': f'"{name}"', ", add,": ", fail_once(add),"}
-    program = start_and_replay(start, name, source("docs/guides/job-recipes.md", edits, containing="wait_for_result"))
+    program = start_and_replay(start, name, source("docs/guides/recipes.md", edits, containing="wait_for_result"))
     assert program.communicate(timeout=TIMEOUT_S)[0] == "{'sum': 5}\n"
 
 
@@ -285,16 +286,56 @@ def test_shipping_server_responds(start, statement, status):
     assert api.post(url, json={"country": "DE"}).status_code == status
 
 
-def test_fixture_stops_postgresql():
-    with tempfile.TemporaryDirectory() as directory:
-        # Under root, embedded PostgreSQL runs as another user.
-        os.chmod(directory, 0o701)
-        edits = {'"QUEEN_DURABLE": "off"': f'"QUEEN_DATA_DIR": "{directory}"', "@pytest.fixture": ""}
-        fixtures = {}
-        exec(source("clients/python/examples/testing/conftest.py", edits), fixtures)
-        for url in fixtures["queen_url"]():
-            api.get(f"{url}/api/v1/kv/carts/ada").raise_for_status()
-            [pid_file] = Path(directory).rglob("postmaster.pid")
-        if pid_file.exists():
-            os.kill(int(pid_file.read_text().split()[0]), signal.SIGQUIT)
-            pytest.fail("PostgreSQL is still running")
+def test_durable_fixture_runs_a_job_and_stops_postgresql():
+    [test] = re.findall(r"```py\n(# test_jobs.py\n.*?)```", (ROOT / "docs/guides/testing.md").read_text(), re.DOTALL)
+    fixtures = {}
+    exec(source("clients/python/examples/testing/conftest.py", {'@pytest.fixture(scope="session")': ""}), fixtures)
+    exec(test, fixtures)
+    fixture = fixtures["durable_url"]()
+    for url in fixture:
+        fixtures["test_job_is_delivered"](url)
+        [pid_file] = Path(fixture.gi_frame.f_locals["directory"]).rglob("postmaster.pid")
+        pid = int(pid_file.read_text().split()[0])
+    # The fixture has deleted the file. A process that has exited has no working directory.
+    if os.path.exists(f"/proc/{pid}/cwd"):
+        os.kill(pid, signal.SIGQUIT)
+        pytest.fail("PostgreSQL is still running")
+
+
+def test_gateway_calls_streams_and_cancels(start):
+    started, cancelled = threading.Semaphore(0), threading.Semaphore(0)
+
+    def hang(context):
+        started.release()
+        deadline = time.monotonic() + TIMEOUT_S
+        while not context.cancelled and time.monotonic() < deadline:
+            time.sleep(0.01)
+        if context.cancelled:
+            cancelled.release()
+
+    def answer(question, context):
+        return hang(context) if question == "hang" else 1 / int(question)
+
+    def spell(word, context):
+        yield word[0]
+        yield hang(context) if word == "hang" else word[1]
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, SyncClient(URL) as client:
+        client.serve("answers", answer, concurrency=2)
+        client.serve("spelling", spell, concurrency=2)
+        address, fd = listener.getsockname(), listener.fileno()
+        command = [sys.executable, "-Bm", "uvicorn", "gateway:app", "--fd", str(fd)]
+        start(*command, cwd=ROOT / "clients/python/examples", pass_fds=[fd])
+
+        def get(path):
+            return api.get(f"http://127.0.0.1:{address[1]}{path}")
+
+        assert get("/answer?question=2").json() == 0.5
+        assert get("/answer?question=0").status_code == 502
+        assert get("/spell?word=hi").text == 'data: "h"\n\ndata: "i"\n\nevent: end\ndata: {}\n\n'
+        assert get("/spell?word=h").text == 'data: "h"\n\nevent: error\ndata: "handler_error"\n\n'
+        for path in "/answer?question=hang", "/spell?word=hang":
+            with socket.create_connection(address) as connection:
+                connection.sendall(f"GET {path} HTTP/1.1\r\nHost: gateway\r\n\r\n".encode())
+                assert started.acquire(timeout=TIMEOUT_S)
+            assert cancelled.acquire(timeout=TIMEOUT_S), path

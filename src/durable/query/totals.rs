@@ -29,6 +29,8 @@ pub(crate) struct QueueTotals {
     pub(crate) partitions_ready: i64,
     pub(crate) partitions_live: i64,
     pub(crate) stored: i64,
+    /// Stored messages that a purge has discarded.
+    pub(crate) purged: i64,
     /// Stored messages that have not expired.
     pub(crate) live: i64,
     pub(crate) processing: i64,
@@ -54,6 +56,7 @@ impl QueueTotals {
             partitions_ready: row.try_get("partitions_ready")?,
             partitions_live: row.try_get("partitions_live")?,
             stored: row.try_get("stored")?,
+            purged: row.try_get("purged")?,
             live: row.try_get("live")?,
             processing: row.try_get("processing")?,
             failed: row.try_get("failed")?,
@@ -78,6 +81,7 @@ impl QueueTotals {
         self.partitions_ready += other.partitions_ready;
         self.partitions_live += other.partitions_live;
         self.stored += other.stored;
+        self.purged += other.purged;
         self.live += other.live;
         self.processing += other.processing;
         self.failed += other.failed;

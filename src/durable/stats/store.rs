@@ -31,6 +31,8 @@ pub(super) struct MessageCounts {
     pub(super) processing: i64,
     /// Consumed by every group but still stored.
     pub(super) completed: i64,
+    /// Discarded by a purge, whether consumed or not, but still stored.
+    pub(super) purged: i64,
     pub(super) dead_letter: i64,
     /// Next to be delivered to a group, after at least one failure.
     pub(super) failed: i64,
@@ -40,11 +42,13 @@ impl MessageCounts {
     pub(super) fn from_row(row: &Row) -> QueryResult<MessageCounts> {
         let total = row.try_get("stored")?;
         let pending = row.try_get("pending")?;
+        let purged = row.try_get("purged")?;
         Ok(MessageCounts {
             total,
             pending,
             processing: row.try_get("processing")?,
-            completed: total - pending,
+            completed: total - pending - purged,
+            purged,
             dead_letter: row.try_get("dead_letters")?,
             failed: row.try_get("failed")?,
         })
@@ -182,7 +186,9 @@ impl QueueStats {
                 total: totals.stored,
                 pending: totals.pending.sum,
                 processing: totals.processing,
-                completed: totals.stored - totals.pending.sum,
+                // A sample reads a group's lag after the totals, so it can include newer messages.
+                completed: (totals.stored - totals.pending.sum - totals.purged).max(0),
+                purged: totals.purged,
                 dead_letter: row.try_get("dead_letters")?,
                 failed: totals.failed,
             },

@@ -91,6 +91,7 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.7.0", sql: include_str!("migrations/absent_groups.sql") },
     Migration { oldest_release: "0.7.0", sql: include_str!("migrations/stored_time.sql") },
     Migration { oldest_release: "0.8.0", sql: include_str!("migrations/reservations.sql") },
+    Migration { oldest_release: "0.8.0", sql: include_str!("migrations/purged_before.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

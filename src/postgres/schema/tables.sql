@@ -250,6 +250,7 @@ CREATE TABLE queen.durable_partition (
   expired bytea,
   positions bigint[],
   holes bigint[],
+  purged_before bigint NOT NULL DEFAULT 0,
   UNIQUE (queue_id, name)
 );
 
@@ -257,6 +258,8 @@ COMMENT ON COLUMN queen.durable_partition.expired IS
   'The messages after expired_before that have expired. NULL until the partition uses a TTL.';
 COMMENT ON COLUMN queen.durable_partition.holes IS
   'The number of those messages after each of positions, without reserved ones; see queen.count_live.';
+COMMENT ON COLUMN queen.durable_partition.purged_before IS
+  'The offset at which the latest purge ended, or 0. A segment boundary, and at most expired_before.';
 
 COMMENT ON TABLE queen.durable_partition IS
   'Partitions. The tail offset is derived from the last segment, so an append updates no row, '

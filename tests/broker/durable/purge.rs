@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::durable::fixture::Queue;
+use crate::support::eventually;
 
 #[track_caller]
 fn purge(queue: &Queue) -> u64 {
@@ -42,6 +43,94 @@ fn no_group_receives_purged_messages() {
     assert_eq!(dead_letters["messages"].as_array().unwrap().len(), 1);
     let configured = queue.post("configure", &json!({"queue": queue.name})).expect(200);
     assert_eq!(configured["options"]["retryLimit"], 7);
+}
+
+fn listed(queue: &Queue, filter: &str) -> Vec<Value> {
+    let listing = queue.get(&format!("messages?queue={}&{filter}", queue.name)).expect(200);
+    listing["messages"].as_array().unwrap().clone()
+}
+
+fn statuses(queue: &Queue) -> Vec<Value> {
+    listed(queue, "").iter().map(|message| message["status"].clone()).collect()
+}
+
+fn detail_path(message: &Value) -> String {
+    let [partition, id] = ["partitionId", "transactionId"].map(|it| message[it].as_str().unwrap());
+    format!("messages/{partition}/{id}")
+}
+
+/// Waits for the total, pending, completed and purged messages of a queue with one partition.
+#[track_caller]
+fn expect_counts(queue: &Queue, expected: [u64; 4]) {
+    eventually(&format!("the counts are {expected:?}"), || {
+        let detail = queue.get(&format!("resources/queues/{}", queue.name)).expect(200);
+        let listing = queue.get(&format!("resources/queues?prefix={}", queue.name)).expect(200);
+        [&detail["totals"], &detail["partitions"][0]["stats"], &listing["queues"][0]["messages"]]
+            .map(|it| ["total", "pending", "completed", "purged"].map(|state| it[state].as_u64()))
+            == [expected.map(Some); 3]
+    });
+}
+
+#[test]
+fn purged_messages_are_neither_listed_nor_completed() {
+    let queue = Queue::configured(json!({}));
+    queue.push("a", &[0]);
+    queue.dead_letter_all("g");
+    queue.push("a", &[1]);
+    assert_eq!(queue.ack_all("g"), 1);
+    queue.push("a", &[2, 3]);
+    assert_eq!(statuses(&queue), ["pending", "pending", "completed", "dead_letter"]);
+    let before = listed(&queue, "");
+    assert_eq!(purge(&queue), 2);
+
+    for filter in ["", "status=completed", "status=expired", "to=2999-01-01T00:00:00Z"] {
+        assert_eq!(listed(&queue, filter), [Value::Null; 0], "{filter}");
+    }
+    for message in &before[..3] {
+        queue.get(&detail_path(message)).assert_error(404, "not_found");
+    }
+    let dead_letter = queue.get(&detail_path(&before[3])).expect(200);
+    assert_eq!(dead_letter["status"], "dead_letter");
+    assert_eq!(dead_letter["payload"], before[3]["payload"]);
+    assert_eq!(dead_letter["consumerGroups"], json!([]));
+    expect_counts(&queue, [4, 0, 0, 4]);
+
+    queue.push("a", &[4, 5]);
+    queue.post(&format!("{}/seek", queue.group_path("g")), &json!({"offset": 0})).expect(200);
+    assert_eq!(statuses(&queue), ["pending", "pending"]);
+    expect_counts(&queue, [6, 2, 0, 4]);
+    assert_eq!([queue.ack_all("g"), queue.ack_all("new")], [2, 2]);
+    assert_eq!(statuses(&queue), ["completed", "completed"]);
+    expect_counts(&queue, [6, 0, 2, 4]);
+
+    assert_eq!(purge(&queue), 0);
+    assert_eq!(statuses(&queue), [Value::Null; 0]);
+    expect_counts(&queue, [6, 0, 0, 6]);
+}
+
+#[test]
+fn later_expiry_is_distinct_from_a_purge() {
+    let queue = Queue::configured(json!({"onExpired": "drop"}));
+    queue.push("a", &[0, 1]);
+    assert_eq!(purge(&queue), 2);
+    let item =
+        |ttl_ms| json!({"queue": queue.name, "partition": "a", "payload": 1, "ttlMs": ttl_ms});
+    queue.post("push", &json!({"items": [item(3_600_000), item(1), item(3_600_000)]})).expect(201);
+    eventually("one message expires", || statuses(&queue) == ["pending", "expired", "pending"]);
+    expect_counts(&queue, [5, 2, 1, 2]);
+}
+
+#[test]
+fn retention_ends_the_count_of_purged_messages() {
+    let queue = Queue::configured(json!({"dedupWindowSeconds": 0}));
+    queue.push("a", &[0, 1]);
+    assert_eq!(purge(&queue), 2);
+    queue.push("a", &[2]);
+    expect_counts(&queue, [3, 1, 0, 2]);
+    let options = json!({"retentionEnabled": true, "retentionSeconds": 1});
+    queue.post("configure", &json!({"queue": queue.name, "options": options})).expect(200);
+    expect_counts(&queue, [1, 1, 0, 0]);
+    assert_eq!(statuses(&queue), ["pending"]);
 }
 
 #[test]

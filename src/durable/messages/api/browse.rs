@@ -4,6 +4,7 @@
 //! Messages have no stored status. It is derived from the cursors of the queue's consumer groups,
 //! the partition's expired offsets and the dead-letter table. A cursor does not record why it
 //! passed a message, so an expired message that a group has skipped counts as completed for it.
+//! A purge moves every cursor, so these routes treat the messages before it as deleted.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,11 +74,16 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             Some(from_us) => from_us,
             None => context.now_us()? - RANGE_DEFAULT_US,
         };
-        let scanned = filter.scan(context, from_us)?;
+        let mut scanned = filter.scan(context, from_us)?;
         let ids: BTreeSet<i64> =
             scanned.iter().map(|message| message.segment.partition_id).collect();
         let ids = Vec::from_iter(ids);
         let mut partitions = load_partitions(context, &ids)?;
+        // A purge can commit between the two statements.
+        scanned.retain(|message| {
+            let partition = partitions.get(&message.segment.partition_id);
+            partition.is_some_and(|partition| message.offset >= partition.purged_before)
+        });
         let dead_letters = load_offsets(context, &scanned, &mut partitions)?;
 
         let partition_of = |message: &Position| partitions.get(&message.segment.partition_id);
@@ -300,7 +306,8 @@ struct DeadLetter {
 
 /// `GET /api/v1/messages/{partitionId}/{transactionId}`: the newest message with that id.
 ///
-/// Responds with 404 if it is neither stored nor dead-lettered, and 500 if its payload is unreadable.
+/// Responds with 404 if it is purged or not stored, unless it has a dead letter, and with 500 if its
+/// payload is unreadable.
 pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let partition_id: Option<i64> = request.param("partitionId")?.parse().ok();
     let transaction_id = request.param("transactionId")?.to_string();
@@ -327,7 +334,8 @@ fn load_detail(
     if !readable.allows(&partition.queue) {
         return Ok(error_response(403, "scope_denied", ID_DENIED));
     }
-    let stored = find_message(context, partition_id, transaction_id)?;
+    let stored = find_message(context, partition_id, transaction_id)?
+        .filter(|message| message.offset >= partition.purged_before);
     let dead_letter = find_dead_letter(context, partition_id, transaction_id, stored.is_none())?;
     let Some(message) = stored.or_else(|| dead_letter.as_ref()?.segment.messages().next()) else {
         return not_found();
@@ -399,13 +407,18 @@ struct PartitionInfo {
     now_us: i64,
     cursors: Vec<GroupCursor>,
     expired: Box<ExpiredOffsets>,
+    /// A purge has discarded the messages before this offset.
+    purged_before: i64,
     /// Only for the messages of the request.
     reservations: Reservations,
 }
 
 impl PartitionInfo {
-    /// Has an entry for each group that receives the message.
+    /// Has an entry for each group that receives the message. None receives a purged one.
     fn progress(&self, offset: i64) -> Vec<GroupProgress<'_>> {
+        if offset < self.purged_before {
+            return Vec::new();
+        }
         let recipient = self.reservations.within(offset..offset + 1).next().map(|(_, name)| name);
         let cursors =
             self.cursors.iter().filter(|it| recipient.is_none_or(|name| name == it.group));
@@ -469,6 +482,7 @@ fn load_partitions(
                 now_us: row.try_get("now_us")?,
                 cursors: Vec::new(),
                 expired: ExpiredOffsets::from_row(&row)?.unwrap_or_default(),
+                purged_before: row.try_get("purged_before")?,
                 reservations: Reservations::default(),
             }),
         };
@@ -671,7 +685,7 @@ impl<'a> MessageView<'a> {
 }
 
 pub const LIST: Doc = Doc::new(Tag::Messages, "List messages")
-    .note("Searches the newest 2,000 messages in the range, newest first.")
+    .note("Searches the newest 2,000 messages in the range, newest first. Omits purged ones.")
     .query::<Params>()
     .returns::<MessageList<'_>>()
     .bounds(
@@ -713,6 +727,7 @@ mod tests {
             now_us: NOW_US,
             cursors: cursors.iter().copied().cloned().collect(),
             expired: Box::default(),
+            purged_before: 0,
             reservations: Reservations::default(),
         }
     }

@@ -3,7 +3,7 @@
 -- $1 tenant, $2 partition ids
 SELECT part.id AS partition_id, part.name AS partition, queue.name, queue.namespace, queue.task,
        CASE WHEN row_number() OVER by_group = 1 THEN queue.options::text END AS options,
-       queen.now_us() AS now_us, part.expired_before,
+       queen.now_us() AS now_us, part.expired_before, part.purged_before,
        CASE WHEN row_number() OVER by_group = 1 THEN part.expired END AS expired,
        grp.id AS group_id, grp.name AS group_name, coalesce(cursor.committed, 0) AS committed,
        coalesce(cursor.batch_end, 0) AS batch_end, coalesce(cursor.retries, 0) AS retries,

@@ -2,6 +2,7 @@
 //!
 //! The messages are marked as expired in one statement, during which the queue only takes pushes.
 //! Their rows are left to retention, because they define the offsets and the dedup window.
+//! Until then, listings omit them and statistics count them as `purged`.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -72,5 +73,9 @@ pub const DOC: Doc = Doc::new(Tag::Durable, "Purge a queue")
         "One statement of at most 300 s that writes a row per partition and a cursor per partition \
         and group. Pushes continue, and other requests to that queue wait.",
     )
-    .note("Discards all messages and ends their leases. Options, groups and dead letters are kept.")
+    .note(
+        "Discards all messages, including consumed ones, and ends their leases. They are no longer \
+        listed, and count as `purged` until retention deletes them. Options, groups and dead \
+        letters are kept.",
+    )
     .returns::<PurgeQueueResponse>();

@@ -1,6 +1,8 @@
 -- Marks the messages that queue $2 of tenant $1 had at time $3 as expired, without applying `onExpired`,
 -- and moves all groups past them as a seek does. The mark also covers groups that are created or rewound later.
 -- Returns the number of messages that some group had not consumed, or no row if there is no queue.
+--
+-- A TTL also advances expired_before, so listings and statistics identify purged messages by purged_before.
 WITH owner AS (
   SELECT id FROM queen.durable_queue WHERE tenant = $1 AND name = $2
 ), groups AS MATERIALIZED (
@@ -29,7 +31,8 @@ WITH owner AS (
 ), marked AS (
   -- An empty `expired` decodes as ExpiredOffsets without holes or deferred messages.
   UPDATE queen.durable_partition AS part
-  SET expired_before = target.next_offset, expired = '', positions = NULL, holes = NULL
+  SET expired_before = target.next_offset, expired = '', positions = NULL, holes = NULL,
+      purged_before = target.next_offset
   FROM target WHERE part.id = target.id AND part.queue_id = (TABLE owner)
 ), moved AS (
   INSERT INTO queen.durable_cursor AS stored (group_id, partition_id, committed, batch_end)

@@ -4,6 +4,7 @@
 -- $7 offset
 SELECT page.id, page.name, page.created_us,
        coalesce(newest.next_offset - oldest.first_offset, 0) AS stored,
+       greatest(page.purged_before - oldest.first_offset, 0) AS purged,
        backlog.pending,
        coalesce(least(progress.processing, backlog.unconsumed), 0) AS processing,
        progress.failed, oldest.oldest_us_le, newest.created_us AS newest_us,
@@ -14,7 +15,8 @@ FROM (
   ) AS groups, (SELECT queen.has_reservations($4::bigint)) OFFSET 0
 ) AS clock
 CROSS JOIN (
-  SELECT stored.id, stored.name, stored.created_us, stored.expired_before, stored.positions, stored.holes
+  SELECT stored.id, stored.name, stored.created_us, stored.expired_before, stored.positions, stored.holes,
+         stored.purged_before
   FROM queen.durable_partition AS stored
   WHERE stored.queue_id = $4::bigint AND ($5::text IS NULL OR stored.name > $5::text)
   ORDER BY stored.name LIMIT $6::bigint OFFSET $7::bigint

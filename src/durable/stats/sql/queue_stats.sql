@@ -69,10 +69,10 @@ WITH clock AS MATERIALIZED (
 ), extents AS MATERIALIZED (
   SELECT page.id AS queue_id, part.id, newest.next_offset, newest.base_offset AS newest_base,
          newest.created_us AS newest_us, newest.count AS newest_count, newest.bytes AS newest_bytes,
-         oldest.first_offset, part.expired_before, part.positions, part.holes, page.has_reservations
+         oldest.first_offset, part.expired_before, part.positions, part.holes, part.purged_before, page.has_reservations
   FROM page
   CROSS JOIN LATERAL (
-    SELECT stored.id, stored.expired_before, stored.positions, stored.holes
+    SELECT stored.id, stored.expired_before, stored.positions, stored.holes, stored.purged_before
     FROM queen.durable_partition AS stored
     WHERE NOT page.is_large
       AND CASE WHEN $14::bigint[] IS NULL THEN stored.queue_id = page.id ELSE stored.id = ANY ($14::bigint[]) END
@@ -104,6 +104,7 @@ WITH clock AS MATERIALIZED (
 ), totals AS MATERIALIZED (
   SELECT parts.queue_id, count(*) AS partitions,
          coalesce(sum(parts.next_offset - parts.first_offset), 0)::bigint AS stored,
+         sum(greatest(parts.purged_before - parts.first_offset, 0))::bigint AS purged,
          coalesce(sum(parts.pending), 0)::bigint AS pending,
          coalesce(sum(least(parts.processing, parts.unconsumed)), 0)::bigint AS processing,
          sum(parts.failed)::bigint AS failed, sum(parts.leases)::bigint AS leases,
@@ -148,6 +149,7 @@ SELECT page.id, page.name, page.namespace, page.task, page.options::text AS opti
        clock.now_us, page.is_large, totals.each_id, totals.each_pending, totals.each_oldest_us,
        coalesce(totals.live, 0) AS live, coalesce(totals.partitions_live, 0) AS partitions_live,
        coalesce(totals.partitions, 0) AS partitions, coalesce(totals.stored, 0) AS stored,
+       coalesce(totals.purged, 0) AS purged,
        coalesce(totals.pending, 0) AS pending, coalesce(totals.processing, 0) AS processing,
        coalesce(totals.failed, 0) AS failed, coalesce(totals.leases, 0) AS leases,
        coalesce(totals.segments, 0) AS segments, coalesce(totals.bytes, 0) AS bytes,

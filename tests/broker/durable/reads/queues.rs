@@ -29,7 +29,7 @@ fn queue_detail_counts_messages_by_state() {
     assert_eq!(fresh["segments"]["messages"], 4);
     assert!(fresh["retainedBytes"].as_i64() > Some(0), "{fresh}");
     let unconsumed = json!({"total": 4, "pending": 4, "processing": 0, "completed": 0,
-        "deadLetter": 0, "failed": 0});
+        "purged": 0, "deadLetter": 0, "failed": 0});
     assert_eq!(fresh["totals"], unconsumed);
     let a = find(&fresh["partitions"], "name", "a");
     assert_eq!(a["stats"]["total"], 3);

@@ -11,7 +11,7 @@ use super::activity::{self, ROWS_MAX, Selection, Sort};
 use super::client::{Client, escape};
 use super::json::{self, Json, elements};
 use super::listing::{Listing, decimal, percent};
-use super::output::{self, Column, NOT_COUNTED, confirm, count, text};
+use super::output::{self, Column, NOT_COUNTED, Rows, confirm, count, text};
 
 const DEFAULT_LIMIT: u16 = 50;
 /// Durable options that are stored for the SDKs, and have no effect.
@@ -53,11 +53,14 @@ pub(super) struct ListArgs {
     /// Maximum number of queues [default: 50 with --sort or --search, otherwise all]
     #[arg(long, short = 'n', value_parser = clap::value_parser!(u16).range(1..=i64::from(ROWS_MAX)))]
     limit: Option<u16>,
+    /// With --ephemeral, also list the implicit queues that are empty
+    #[arg(long, conflicts_with_all = ["sort", "search", "limit"])]
+    all: bool,
 }
 
 pub(super) fn list(client: &Client, args: &ListArgs) -> CliResult {
     if args.sort.is_none() && args.search.is_none() && args.limit.is_none() {
-        return list_all(client, args.prefix.as_deref());
+        return list_all(client, args);
     }
     let selection = Selection {
         class: Some(activity::class(client)),
@@ -76,9 +79,10 @@ pub(super) fn list(client: &Client, args: &ListArgs) -> CliResult {
     Ok(())
 }
 
-/// Lists every queue with its current counts. The table adds the traffic of the busiest ones, and
+/// Lists the queues with their current counts. The table adds the traffic of the busiest ones, and
 /// leaves out those that are only a service or topic.
-fn list_all(client: &Client, prefix: Option<&str>) -> CliResult {
+fn list_all(client: &Client, args: &ListArgs) -> CliResult {
+    let prefix = args.prefix.as_deref();
     let (route, name, columns) = if client.options.ephemeral {
         ("ephemeral/queues?limit=1000&", "queue", EPHEMERAL_COLUMNS)
     } else {
@@ -105,14 +109,16 @@ fn list_all(client: &Client, prefix: Option<&str>) -> CliResult {
     let others = others.filter(|row| !is_unserved(row));
     let names = others.map(|row| row.get("service").unwrap_or(&row["queue"]));
     let hidden: HashSet<&Value> = names.filter(|name| !traffic.contains_key(name)).collect();
-    client.list_pages("queues", columns, |after| {
-        let after = after.map(|after| format!("&after={}", escape(after))).unwrap_or_default();
-        let mut page: Value = client.get(&format!("{path}{after}"))?;
-        let Some(queues) = page.get_mut("queues").and_then(Value::as_array_mut) else {
-            return Ok(to_raw_value(&page)?);
-        };
+    let mut rows = Rows::new(&client.options, columns);
+    let mut empty_implicit = Vec::new();
+    let mut next_path = Some(path.clone());
+    while let Some(page_path) = next_path {
+        let page: Value = client.get(&page_path)?;
+        next_path =
+            page["nextAfter"].as_str().map(|after| format!("{path}&after={}", escape(after)));
+        let mut queues = elements(&page["queues"]).to_vec();
         queues.retain(|queue| queue["partitions"] != 0 || !hidden.contains(&queue[name]));
-        for queue in queues {
+        for queue in &mut queues {
             if let Some(row) = traffic.get(&queue[name]).copied() {
                 queue["traffic"] = json!({
                     "in": decimal(&row["pushedPerSecond"]),
@@ -121,8 +127,23 @@ fn list_all(client: &Client, prefix: Option<&str>) -> CliResult {
                 });
             }
         }
-        Ok(to_raw_value(&page)?)
-    })
+        empty_implicit.extend(queues.extract_if(.., |queue| is_empty_implicit(queue)));
+        rows.add(&to_raw_value(&queues)?)?;
+    }
+    if args.all {
+        rows.add(&to_raw_value(&empty_implicit)?)?;
+    }
+    rows.finish()?;
+    if args.all || empty_implicit.is_empty() {
+        return Ok(());
+    }
+    let omitted = count(empty_implicit.len() as u64, "empty implicit queue");
+    output::line(format!("{omitted} not shown; pass --all to list every queue."))
+}
+
+/// Request/reply leaves such a queue behind for each inbox, so they can far outnumber the others.
+fn is_empty_implicit(queue: &Value) -> bool {
+    queue["tier"] == "implicit" && queue["depth"] == 0
 }
 
 /// Returns the counts and the options of a queue.
@@ -179,6 +200,7 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
             ("Pending messages", counted(at("/totals/pending"))),
             ("Leased messages", counted(at("/totals/processing"))),
             ("Stored messages", counted(at("/totals/total"))),
+            ("Purged but stored", counted(at("/totals/purged"))),
             ("Dead letters", at("/totals/deadLetter")),
             ("Bytes", counted(at("/retainedBytes"))),
             ("Expired", format!("{dead} dead-lettered, {forwarded} forwarded, {dropped} dropped")),

@@ -63,11 +63,26 @@ fn stuck_group_is_found_and_purged() {
         ("group show it's billing", 0, "1e999"),
         ("group show it's billing --json", 0, r#""attempts":1"#),
         ("group show it's biling", 3, ""),
+    ]);
+    let expect_stored = |stored: &str, purged: &str| {
+        eventually(&format!("{purged} of {stored} stored messages are purged"), || {
+            let shown = shell.run(&[("queue show it's", 0, "")]);
+            let field = |label| {
+                shown.lines().find_map(|line| Some(line.trim().strip_prefix(label)?.trim()))
+            };
+            [field("Stored messages"), field("Purged but stored")] == [Some(stored), Some(purged)]
+        });
+    };
+    expect_stored("2", "0");
+    shell.run(&[
         ("queue purge it's", 2, "--yes"),
         ("queue purge it's -y", 0, "Discarded 2 messages from it's."),
         ("queue purge missing -y", 3, ""),
         ("pop it's -g other", 3, "no messages"),
     ]);
+    expect_stored("2", "2");
+    shell.run(&[("push it's 3", 0, "")]);
+    expect_stored("3", "2");
     let shown = shell.run(&[("queue show it's", 0, "600")]);
     assert!(!shown.contains("retentionSinkHold"), "{shown}");
     wait_for(&shell, "status", "$ queen queue show -e -- -odd");
@@ -232,6 +247,30 @@ fn queues_are_ranked_searched_and_purged() {
         ("queue purge -e missing -y", 3, ""),
         ("pop -e b-large", 3, "no messages"),
     ]);
+}
+
+#[test]
+fn empty_implicit_queues_are_counted_instead_of_listed() {
+    let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", "3600").start();
+    let shell = Shell::at(&broker);
+    shell.run(&[("queue configure -e declared maxLength=5", 0, ""), ("push -e used 1", 0, "")]);
+    // These fill more than one page of the listing.
+    let inboxes = Vec::from_iter((0..1001).map(|index| format!("a-inbox-{index:04}")));
+    let mut client = broker.plain_client();
+    for inbox in &inboxes {
+        let push = json!({"queue": inbox, "messages": [{"payload": 1}]});
+        client.post_raw("/api/v1/ephemeral/push", push.to_string().as_bytes()).expect(201);
+        client.get(&format!("/api/v1/ephemeral/pop?queue={inbox}&autoAck=true")).expect(200);
+    }
+    let table = wait_for(&shell, "queue list -e", "\n1001 empty implicit queues not shown");
+    assert_eq!(names(&table), ["declared", "used"]);
+    let table = shell.run(&[("queue list -e --all", 0, "")]);
+    assert_eq!(names(&table)[..2], ["declared", "used"]);
+    assert_eq!(names(&table)[2..], inboxes);
+    assert!(!table.contains("not shown"));
+    assert_eq!(shell.run(&[("queue list -e --json", 0, "")]).lines().count(), 1003);
+    shell.run(&[("queue list -e a-inbox-1", 0, "1 empty implicit queue not shown")]);
+    assert!(!shell.run(&[("queue list -e used", 0, "used")]).contains("not shown"));
 }
 
 #[test]

@@ -26,7 +26,7 @@ Usage: bash loadtest/run.sh TOOL SCENARIO [OPTIONS]   for example: wrk push, k6 
 Broker:
   --url URL           use this running broker instead of starting one
   --token TOKEN       its read-write token; prefer QUEEN_TOKEN, because other users can see flags
-  --broker PATH       executable to start (default: build it with the release profile)
+  --broker PATH       the queen executable (default: build it with the release profile, if needed)
   --tenant UUID       the tenant, as with QUEEN_TENANT
 
 Load:
@@ -42,7 +42,7 @@ Load:
 Without --url, a temporary broker runs without a database and inherits the environment
 (QUEEN_SHARDS, QUEEN_IO, ...). `queen cpus` gives it and the load tool separate physical cores,
 unless QUEEN_PIN is set. With --url, the load tool uses all available CPUs.
-request_route starts `queen reply` workers, so it uses --broker even with --url.
+With --url, --broker only runs the `queen reply` workers of request_route; other scenarios ignore it.
 For k6 to accept a self-signed certificate, set K6_INSECURE_SKIP_TLS_VERIFY=true.
 
 Exit status: 0 success, 1 failure, 2 invalid arguments, 128 + n terminated by signal n.
@@ -157,7 +157,6 @@ read_arguments() {
   [[ $tool == wrk || $tool == k6 ]] || usage "unknown tool '$tool' (expected wrk or k6)"
   [[ $scenario =~ ^[a-z0-9_]+$ && -f $(script_path) ]] || usage "unknown $tool scenario '$scenario'"
   [ -z "$broker" ] || [[ -f $broker && -x $broker ]] || usage "$broker is not an executable file"
-  [ -z "$broker" ] || [ -z "$url" ] || needs_workers || usage "--broker cannot be combined with --url"
   if [ "$is_tiny" = yes ]; then
     connections=${connections:-4}
     duration_s=${duration_s:-1}

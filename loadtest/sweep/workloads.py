@@ -33,7 +33,7 @@ def command(name, options, url, cpu_count):
         arguments = f"--connections {max(options.connections // 4, 1)} --threads {cpu_count} -d {options.duration}s"
         arguments += f" --rate {options.rate}" if name == "fixed-rate" else ""
         return [options.broker, "bench", "request", "--json", "--url", url, *arguments.split()], read_bench
-    scenario = ["push"] if name == "pushes" else ["request_route", "--broker", options.broker]
+    scenario = ["push" if name == "pushes" else "request_route", "--broker", options.broker]
     # With any other number of threads, wrk would open fewer connections.
     threads = max(count for count in range(1, cpu_count + 1) if options.connections % count == 0)
     arguments = f"--connections {options.connections} --threads {threads} --duration {options.duration}"

@@ -300,13 +300,21 @@ fn invalid_arguments_are_reported() {
         &["wrk", "push", "--connections", "0"],
         &["wrk", "push", "--duration"],
         &["wrk", "push", "--url", "localhost"],
-        &["wrk", "push", "--url", "http://localhost", "--broker", "/bin/false"],
         &["--install", "--tiny"],
     ] {
         let (stdout, stderr) = run(&mut launcher_command(arguments), 2);
         assert_eq!(stdout, "", "{arguments:?}");
         assert!(stderr.starts_with("run.sh: "), "{arguments:?}: {stderr}");
     }
+}
+
+#[test]
+fn url_can_be_combined_with_broker() {
+    let broker = BrokerBuilder::any().start();
+    // The run would fail if it started this executable.
+    let arguments = ["wrk", "push", "--tiny", "--broker", "/bin/false", "--url", &broker.url()];
+    let (stdout, _) = run(&mut launcher_command(&arguments), 0);
+    assert!(stdout.contains(&format!("load: {},", broker.url())), "{stdout}");
 }
 
 /// Starts the launcher so that it can receive signals.

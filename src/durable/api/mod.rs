@@ -4,7 +4,7 @@ use bytes::BytesMut;
 
 use super::queue::api::{ack, configure, extend, pop, push, put_objects};
 use super::types::{Autopilot, Command, Reply, TransactionOp};
-use super::{dlq, kv, locks, streams, timers, transaction};
+use super::{dlq, groups, kv, locks, streams, timers, transaction};
 use queen_api::write_json::put_json;
 use queen_api::{ApiError, ErrorEnvelope, write_json_response};
 use queen_http::{ResponseStyle, Written};
@@ -106,6 +106,7 @@ pub fn put_reply(
         Reply::NoEncryptionKey => ApiError::bad_request(configure::NO_KEY).write(style, out),
         Reply::Extended(extended) => extend::response(extended).write(style, out),
         Reply::Replayed(outcome) => dlq::api::replay::response(outcome).write(style, out),
+        Reply::Unblocked(outcome) => groups::api::unblock::response(*outcome).write(style, out),
         Reply::SpoolReplayed(result) => queen_api::JsonResponse::ok(result).write(style, out),
         Reply::Admin(response) => response.write(style, out),
     }

@@ -63,6 +63,7 @@ pub(super) fn plan(
                 .replay_dead_letters(replay, cancellation)?
                 .map(|outcome| Reply::Replayed(Box::new(outcome)))
         }
+        Command::Unblock(unblock) => Ok(Reply::Unblocked(planner.unblock(unblock)?)),
         Command::ReplaySpool(replay) => Ok(Reply::SpoolReplayed(planner.replay_spool(replay)?)),
         Command::Admin(op) => {
             let cancellation = request.cancellation.clone().unwrap_or_default();
@@ -152,6 +153,8 @@ pub(super) fn order_keys(tenant: TenantId, command: &Command) -> Vec<u64> {
             partitions.chain(tenants).chain([key(replay.spool_id)]).collect()
         }
         Command::Replay(_) => dead_letters(),
+        // The same key as the cursor's acks.
+        Command::Unblock(one) => vec![key((tenant, Some(one.partition_id), &one.group))],
         Command::Admin(op) => match op.scope() {
             Scope::None => Vec::new(),
             Scope::DeadLetters => dead_letters(),

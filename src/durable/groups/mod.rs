@@ -1,4 +1,4 @@
 //! Consumer group administration: lists groups and their lag, moves their cursors (one position per
-//! partition), and resets or deletes them.
+//! partition), skips or retries a blocking message, and resets or deletes groups.
 
 pub mod api;

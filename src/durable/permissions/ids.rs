@@ -56,6 +56,7 @@ pub(crate) fn check(planner: &mut Planner<'_>, command: &Command, scope: &Scope)
         // See `check_admin`.
         Command::Admin(_) => {}
         Command::Configure(_)
+        | Command::Unblock(_)
         | Command::Push(_)
         | Command::Pop(_)
         | Command::Kv { .. }

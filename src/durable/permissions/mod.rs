@@ -55,6 +55,7 @@ fn check_names(command: &mut Command, scope: &Scope) -> Result<(), ScopeDenied> 
             Replay::ById { queue: Some(queue), .. } => scope.permit(Durable, Produce, queue),
             Replay::ById { queue: None, .. } | Replay::Newest(_) => Ok(()),
         },
+        Command::Unblock(unblock) => scope.permit(Durable, Manage, &unblock.queue),
         Command::Admin(op) => {
             let mut permissions = op.permissions().into_iter();
             permissions.try_for_each(|(action, target)| check_target(action, target, scope))

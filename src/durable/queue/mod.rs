@@ -25,4 +25,5 @@ pub(super) mod search;
 pub(super) mod settle;
 pub(super) mod subscribe;
 pub(super) mod task;
+mod unblock;
 mod warnings;

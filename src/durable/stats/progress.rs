@@ -43,6 +43,8 @@ pub(crate) struct GroupSelector<'a> {
     pub(crate) group: Option<&'a str>,
     /// `LIKE` patterns for the queues that the request may see.
     pub(crate) patterns: Option<&'a [String]>,
+    /// Text that the name of the group or of its queue must contain.
+    pub(crate) search: Option<&'a str>,
     /// The queue and group after which to start.
     pub(crate) after: (&'a str, &'a str),
     pub(crate) limit: i64,
@@ -74,6 +76,7 @@ impl GroupSelector<'_> {
             &self.after.1,
             &partition_ids,
             &context.exact_cost_max(),
+            &self.search,
         ];
         match partition_ids {
             Some(_) => context.query_statistics(sql, params).map(Arc::from),

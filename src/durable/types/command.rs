@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{
     Cycle, DueStep, KvAction, KvOp, Lifetime, LockOp, OptionChanges, Record, Replay, RetentionStep,
-    SpoolReplay, StreamClaim, TimerOp,
+    SpoolReplay, StreamClaim, TimerOp, Unblock,
 };
 use crate::admin::AdminOp;
 use queen_auth::Pattern;
@@ -57,6 +57,8 @@ pub enum Command {
     },
     /// Moves dead letters back into a queue.
     Replay(Box<Replay>),
+    /// Skips or retries the message that blocks a group.
+    Unblock(Box<Unblock>),
     /// An administrative write, such as a seek or a queue deletion, which runs on a worker.
     Admin(Arc<dyn AdminOp>),
     /// Stores messages from the spool, the disk buffer for pushes that could not be committed.

@@ -14,6 +14,7 @@ mod segment;
 mod stream;
 mod timer;
 mod ttl;
+mod unblock;
 
 pub use cancellation::Cancellation;
 pub(crate) use command::{
@@ -51,6 +52,8 @@ pub use timer::PayloadFormat;
 pub(crate) use timer::{DecompressError, Schedule, TimerAction, TimerOp, TimerResult};
 pub use ttl::DeadLetterReason;
 pub(crate) use ttl::{ExpiredCounts, ExpiryCutoff, Lifetime, OnExpired, QueueTtl};
+pub(crate) use unblock::Remedy;
+pub use unblock::{Unblock, UnblockOutcome};
 
 /// A stream query's default consumer group is this prefix followed by the query name.
 pub(crate) const STREAM_GROUP_PREFIX: &str = "streams.";

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::{
     ClaimOutcome, CycleOutcome, Deliveries, FailedPrecondition, KvResult, LockOp, LockOutcome,
     PushWarnings, QueueOptions, QueueTtl, Record, ReplayOutcome, SpoolReplayResult, TimerResult,
-    records_from,
+    UnblockOutcome, records_from,
 };
 use queen_api::JsonResponse;
 use queen_types::BufferCharge;
@@ -34,6 +34,7 @@ pub enum Reply {
     Cycle(Box<CycleOutcome>),
     Claimed(ClaimOutcome),
     Replayed(Box<ReplayOutcome>),
+    Unblocked(UnblockOutcome),
     SpoolReplayed(SpoolReplayResult),
     /// Admin operations encode their own response.
     Admin(JsonResponse),

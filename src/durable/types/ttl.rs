@@ -143,7 +143,8 @@ pub struct ExpiredCounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum DeadLetterReason {
-    /// A consumer sent a `dlq` ack, or PostgreSQL rejected a spooled message.
+    /// A consumer sent a `dlq` ack, an operator skipped the message, or PostgreSQL rejected a
+    /// spooled message.
     Rejected,
     /// The message reached `retryLimit` or `maxDeliveries`, or has crashed its consumer too often.
     DeliveryLimit,

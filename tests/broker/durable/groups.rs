@@ -115,12 +115,12 @@ fn partition_seek_leaves_other_partitions() {
     assert_eq!((&response["partitionName"], &response["updated"]), (&json!("a/1"), &json!(true)));
     assert_eq!(queue.pop_numbers("g"), [1, 2]);
     for body in ["", "{}"] {
-        let response = queue.post_raw(&path, body).expect(200);
-        assert_eq!(response["seekToEnd"], true);
+        assert_eq!(queue.post_raw(&path, body).expect(400)["code"], "bad_request");
     }
+    assert_eq!(queue.post(&path, &json!({"toEnd": true})).expect(200)["seekToEnd"], true);
     assert!(queue.pop_numbers("g").is_empty());
     let missing = queue.group_path("g") + "/partitions/x/seek";
-    let response = queue.post(&missing, &json!({})).expect(404);
+    let response = queue.post(&missing, &json!({"toEnd": true})).expect(404);
     assert_eq!((&response["success"], &response["updated"]), (&json!(false), &json!(false)));
 }
 

@@ -34,4 +34,5 @@ mod spool_order;
 mod spool_recovery;
 mod traces;
 mod ttl;
+mod unblock;
 pub(crate) mod warnings;

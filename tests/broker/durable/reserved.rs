@@ -287,7 +287,10 @@ fn statistics_of_a_queue_without_replays_search_for_reservations_once() {
     }
     let mut statements = vec![
         statement!("stats/sql/top_partitions.sql", "'{}', NULL, 9, NULL, 999, 999, NULL"),
-        statement!("stats/sql/group_stats.sql", "'{}', 9, 0, NULL, NULL, NULL, '', '', NULL, NULL"),
+        statement!(
+            "stats/sql/group_stats.sql",
+            "'{}', 9, 0, NULL, NULL, NULL, '', '', NULL, NULL, NULL"
+        ),
         statement!("groups/sql/list_cursors.sql", "'{}', 'g', 999, 0, NULL"),
         statement!("groups/sql/list_lagging.sql", "'{}', 0, 9, 0, NULL, NULL"),
         statement!(

@@ -60,7 +60,7 @@ durable.manage.* durable.produce.* | POST /api/v1/dlq/replay {"all":true}
 durable.manage.hidden | DELETE /api/v1/dlq?queue=hidden
 durable.manage.* | DELETE /api/v1/dlq?all=true
 durable.manage.hidden | POST /api/v1/consumer-groups/g/queues/hidden/seek {"offset":0}
-durable.manage.hidden | POST /api/v1/consumer-groups/g/queues/hidden/partitions/Default/seek
+durable.manage.hidden | POST /api/v1/consumer-groups/g/queues/hidden/partitions/Default/seek {"toEnd":true}
 durable.manage.* | POST /api/v1/consumer-groups/g/subscription {"subscriptionTimestamp":"2020-01-01T00:00:00Z"}
 durable.manage.hidden | DELETE /api/v1/consumer-groups/g/queues/hidden
 durable.manage.* | DELETE /api/v1/consumer-groups/g

@@ -4,12 +4,13 @@
 use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Serialize;
+use uuid::Uuid;
 
 use super::list::GroupSummary;
 use crate::query::api::{AsString, NameFilter, RawJson, error_response, parse_name};
-use crate::query::totals::{Blocking, GroupTotals};
+use crate::query::totals::Blocking;
 use crate::query::{self, Query, QueryContext, QueryResult};
-use crate::stats::progress::GroupSelector;
+use crate::stats::progress::{GroupSelector, GroupStats};
 use crate::types::records;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
@@ -40,13 +41,40 @@ struct BlockingMessage {
     /// `null` without the permission to consume; likewise `data`.
     last_error: Option<String>,
     leased_until: Option<Timestamp>,
+    lease_id: Option<AsString<Uuid>>,
     data: Option<RawJson>,
 }
 
+/// The group and queue in the path of a read request.
+pub(super) struct GroupPath {
+    pub(super) group: String,
+    pub(super) queue: String,
+}
+
+impl GroupPath {
+    /// Also checks that the token may read the queue's statistics.
+    pub(super) fn parse(request: &Request<'_>) -> Result<GroupPath, ApiError> {
+        let group = parse_name("consumerGroup", &request.param("group")?)?;
+        let queue = parse_name("queue", &request.param("queue")?)?;
+        NameFilter::statistics(request, Class::Durable).permit(&queue)?;
+        Ok(GroupPath { group, queue })
+    }
+
+    pub(super) fn exists(&self, context: &mut QueryContext<'_>) -> QueryResult<bool> {
+        let sql = include_str!("../sql/has_group.sql");
+        let rows = context.query(sql, &[&context.tenant_uuid(), &self.group, &self.queue])?;
+        Ok(!rows.is_empty())
+    }
+}
+
+pub(super) fn no_such_group() -> JsonResponse {
+    let text = "the queue has no consumer group of this name; list the groups with \
+        GET /api/v1/consumer-groups";
+    error_response(404, "not_found", text)
+}
+
 pub fn detail(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
-    let group = parse_name("consumerGroup", &request.param("group")?)?;
-    let queue = parse_name("queue", &request.param("queue")?)?;
-    NameFilter::statistics(request, Class::Durable).permit(&queue)?;
+    let GroupPath { group, queue } = GroupPath::parse(request)?;
     let may_consume = NameFilter::contents(request).allows(&queue);
     Ok(query::boxed(move |context| {
         let selector = GroupSelector {
@@ -56,12 +84,10 @@ pub fn detail(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             ..GroupSelector::default()
         };
         let Some(group) = selector.load(context)?.pop() else {
-            let text = "the queue has no consumer group of this name; list the groups with \
-                GET /api/v1/consumer-groups";
-            return Ok(error_response(404, "not_found", text));
+            return Ok(no_such_group());
         };
         let summary = GroupSummary::new(&group, context.stall());
-        let mut blocking = load_blocking(context, &group.totals)?;
+        let mut blocking = load_blocking(context, &group)?;
         if let Some(message) = blocking.as_mut().filter(|_| !may_consume) {
             message.last_error = None;
             message.data = None;
@@ -73,12 +99,20 @@ pub fn detail(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 /// Returns `None` if the group has no lag, or retention has just removed the message.
 fn load_blocking(
     context: &mut QueryContext<'_>,
-    group: &GroupTotals,
+    stats: &GroupStats,
 ) -> QueryResult<Option<BlockingMessage>> {
+    let group = &stats.totals;
     let blocking = group.blocking.filter(|_| group.lag > 0);
-    let Some(Blocking { partition_id, offset, attempts, .. }) = blocking else {
+    let Some(Blocking { partition_id, mut offset, attempts, .. }) = blocking else {
         return Ok(None);
     };
+    // A conflating group was given only the last message of its lease.
+    if stats.conflation {
+        let sql = include_str!("../sql/last_delivered.sql");
+        if let Some(row) = context.query(sql, &[&group.group_id, &partition_id])?.pop() {
+            offset = offset.max(row.try_get::<_, i64>("message_offset")?);
+        }
+    }
     let sql = include_str!("../sql/blocking.sql");
     let Some(row) = context.query(sql, &[&group.group_id, &partition_id, &offset])?.pop() else {
         return Ok(None);
@@ -99,6 +133,7 @@ fn load_blocking(
         attempts,
         last_error: row.try_get("last_error")?,
         leased_until: row.try_get::<_, Option<_>>("lease_until_us")?.map(Timestamp),
+        lease_id: row.try_get::<_, Option<_>>("lease_id")?.map(AsString),
         data: plaintext.map(|one| RawJson(one.payload)),
     }))
 }

@@ -3,6 +3,7 @@
 //! Offset lag is the number of stored messages that a group has not consumed. Time lag is the age
 //! of the oldest of them. The protocol's `workerId` is the id of the live lease.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 use crate::query::api::{AsString, NameFilter, OffsetQuery, Pagination, Param, parse_name};
-use crate::query::{self, Query, QueryResult};
+use crate::query::{self, Query, QueryContext, QueryResult};
 use crate::stats::large::{Sampling, ranked_partitions};
 use crate::stats::progress::{GroupSelector, GroupState, GroupStats, Progress};
 use crate::types::QUEUE_MODE_GROUP;
@@ -86,6 +87,11 @@ impl<'a> GroupSummary<'a> {
 #[derive(Deserialize, JsonSchema)]
 struct GroupParams {
     queue: Param,
+    /// Text in the name of the group or of its queue, in either ASCII case.
+    search: Param,
+    /// `name` (the default) sorts by queue and group. `state` puts the worst of the first 10,000
+    /// groups first.
+    sort: Param,
 }
 
 /// `GET /api/v1/consumer-groups`: an array with one entry per group and queue.
@@ -93,18 +99,48 @@ pub fn groups(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let (page, params) = Pagination::with_filter::<GroupParams>(request, READ_GROUPS_MAX)?;
     let queue = params.queue.name("queue")?;
     let patterns = NameFilter::statistics(request, Class::Durable).for_listing(queue.as_deref())?;
+    let search = params.search.name("search")?;
+    let is_by_state = match params.sort.text() {
+        None | Some("name") => false,
+        Some("state") => true,
+        Some(_) => return Err(ApiError::bad_request("sort must be name or state")),
+    };
     Ok(query::boxed(move |context| {
         let selector = GroupSelector {
             queue: queue.as_deref(),
             patterns: patterns.as_deref(),
+            search: search.as_deref(),
             limit: page.limit,
             offset: page.offset,
             ..GroupSelector::default()
         };
-        let groups = selector.load(context)?;
+        let groups = if is_by_state {
+            load_worst_first(selector, context)?
+        } else {
+            selector.load(context)?
+        };
         let summaries = groups.iter().map(|group| GroupSummary::new(group, context.stall()));
         Ok(JsonResponse::ok(&Vec::from_iter(summaries)))
     }))
+}
+
+/// The state is derived from a group's statistics, so the page is cut after they have been loaded.
+/// Groups beyond [`READ_GROUPS_MAX`] follow in name order, which bounds the work.
+fn load_worst_first(
+    selector: GroupSelector<'_>,
+    context: &mut QueryContext<'_>,
+) -> QueryResult<Vec<GroupStats>> {
+    let (limit, offset) = (selector.limit, selector.offset);
+    if offset >= READ_GROUPS_MAX {
+        return selector.load(context);
+    }
+    let all = GroupSelector { limit: READ_GROUPS_MAX.max(offset + limit), offset: 0, ..selector };
+    let mut groups = all.load(context)?;
+    let ranked = groups.len().min(READ_GROUPS_MAX as usize);
+    let stall = context.stall();
+    groups[..ranked]
+        .sort_by_cached_key(|group| (Progress::of(group, stall).state, Reverse(group.totals.lag)));
+    Ok(groups.into_iter().skip(offset as usize).take(limit as usize).collect())
 }
 
 /// The protocol uses snake_case keys for this response.

@@ -2,10 +2,7 @@
 //! group's cursors (its position in each partition) to the end, a timestamp or an offset. Active
 //! leases are revoked.
 
-use std::collections::HashMap;
-
 use schemars::JsonSchema;
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::{AdminContext, AdminOp, Rewind, Scope, Target};
@@ -22,7 +19,7 @@ pub fn seek_queue(request: &Request<'_>) -> Result<Command, ApiError> {
     decode(request, None).map(Command::admin)
 }
 
-/// Seeks in one partition. An empty body or `{}` seeks to the end.
+/// Seeks in one partition.
 pub fn seek_partition(request: &Request<'_>) -> Result<Command, ApiError> {
     decode(request, Some(validate::path_name(request, "partition")?)).map(Command::admin)
 }
@@ -30,27 +27,48 @@ pub fn seek_partition(request: &Request<'_>) -> Result<Command, ApiError> {
 fn decode(request: &Request<'_>, partition: Option<Box<str>>) -> Result<Seek, ApiError> {
     let group = validate::path_name(request, "group")?;
     let queue = validate::path_name(request, "queue")?;
-    // A body with only unknown keys is rejected: a typo must not skip the whole backlog.
-    let keys: HashMap<String, IgnoredAny> = validate::optional_json(request)?;
-    let target = if partition.is_some() && keys.is_empty() {
-        SeekTarget::End
-    } else {
-        request.json::<SeekBody>()?.validate()?
-    };
-    Ok(Seek { group, queue, partition, target })
+    let body: SeekBody = validate::optional_json(request)?;
+    let target = SeekTarget::new(body.to_end, body.timestamp, body.offset)?;
+    Ok(Seek { group, queue, partition, target, must_exist: body.must_exist.unwrap_or(false) })
 }
 
-#[derive(Deserialize, JsonSchema)]
+#[derive(Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 struct SeekBody {
     to_end: Option<bool>,
     timestamp: Option<String>,
     offset: Option<i64>,
+    /// Responds with 404 if the group does not exist, instead of creating it.
+    must_exist: Option<bool>,
 }
 
-impl SeekBody {
-    fn validate(self) -> Result<SeekTarget, ApiError> {
-        match (self.to_end.unwrap_or(false), self.timestamp, self.offset) {
+#[derive(Debug)]
+struct Seek {
+    group: Box<str>,
+    queue: Box<str>,
+    /// `None` means all partitions.
+    partition: Option<Box<str>>,
+    target: SeekTarget,
+    must_exist: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum SeekTarget {
+    /// After the newest message.
+    End,
+    /// The first message accepted at or after `time_us`. The response echoes `raw`.
+    Time { raw: String, time_us: i64 },
+    /// Clamped to the range of retained messages.
+    Offset(i64),
+}
+
+impl SeekTarget {
+    pub(super) fn new(
+        to_end: Option<bool>,
+        timestamp: Option<String>,
+        offset: Option<i64>,
+    ) -> Result<SeekTarget, ApiError> {
+        match (to_end.unwrap_or(false), timestamp, offset) {
             (true, None, None) => Ok(SeekTarget::End),
             (false, Some(raw), None) => {
                 let time_us = parse_time_us("timestamp", &raw)?;
@@ -63,25 +81,6 @@ impl SeekBody {
             )),
         }
     }
-}
-
-#[derive(Debug)]
-struct Seek {
-    group: Box<str>,
-    queue: Box<str>,
-    /// `None` means all partitions.
-    partition: Option<Box<str>>,
-    target: SeekTarget,
-}
-
-#[derive(Debug, PartialEq, Eq)]
-enum SeekTarget {
-    /// After the newest message.
-    End,
-    /// The first message accepted at or after `time_us`. The response echoes `raw`.
-    Time { raw: String, time_us: i64 },
-    /// Clamped to the range of retained messages.
-    Offset(i64),
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -142,13 +141,20 @@ impl AdminOp for Seek {
                 &new_id,
                 &(DueKind::ExpiredMessages as i32),
                 &now_us,
+                &self.must_exist,
             ],
         )?;
         let partitions_updated: i64 = rows[0].try_get("partitions")?;
         let found = partitions_updated > 0;
+        let is_refused: bool = rows[0].try_get("is_refused")?;
+        let error = if is_refused {
+            "the group or its queue does not exist, so nothing was changed; list the groups again"
+        } else {
+            "Queue not found or has no partitions"
+        };
         let response = SeekResponse {
             success: found,
-            error: (!found).then_some("Queue not found or has no partitions"),
+            error: (!found).then_some(error),
             code: (!found).then_some("not_found"),
             consumer_group: &self.group,
             queue_name: &self.queue,
@@ -168,13 +174,12 @@ pub const QUEUE: Doc = Doc::new(Tag::Groups, "Seek in a queue")
         "One statement of at most 300 s that writes a cursor per partition. \
         Pushes continue, and other requests to that queue wait.",
     )
-    .note("Moves the cursors, ends leases and clears failure counts. Send exactly one field.")
+    .note("Moves the cursors, ends leases and clears failure counts. Send exactly one of `toEnd`, `timestamp` and `offset`.")
     .body::<SeekBody>()
     .returns::<SeekResponse<'_>>();
 pub const PARTITION: Doc = Doc::new(Tag::Groups, "Seek in a partition")
     .bounds("Writes one cursor. A timestamp is found by binary search.")
-    .note("Without a body, seeks to the end.")
-    .optional_body::<SeekBody>()
+    .body::<SeekBody>()
     .returns::<SeekResponse<'_>>();
 
 #[cfg(test)]
@@ -203,17 +208,16 @@ mod tests {
     }
 
     #[test]
-    fn only_partition_seek_defaults_to_end() {
-        for body in ["", "{}", " { } "] {
-            assert_eq!(target(Some("p"), body).unwrap(), SeekTarget::End);
-            target(None, body).unwrap_err();
+    fn requires_a_target() {
+        for body in ["", "{}", r#"{"mustExist":true}"#] {
+            assert_rejected(target(Some("p"), body), "one of toEnd");
+            assert_rejected(target(None, body), "one of toEnd");
         }
     }
 
     #[test]
     fn rejects_malformed_seeks() {
         for (body, expected) in [
-            ("[]", "expected a map"),
             (r#"{"position":"earliest"}"#, "unknown field"),
             (r#"{"toEnd":false}"#, "one of toEnd"),
             (r#"{"toEnd":null}"#, "one of toEnd"),

@@ -3,7 +3,8 @@
 -- the tenant.
 SELECT part.name AS partition, segment.base_offset, segment.payload, cur.last_error,
        CASE WHEN cur.lease_id IS NOT NULL AND cur.lease_until_us > queen.now_us()
-            THEN cur.lease_until_us END AS lease_until_us
+            THEN cur.lease_until_us END AS lease_until_us,
+       CASE WHEN cur.lease_until_us > queen.now_us() THEN cur.lease_id END AS lease_id
 FROM queen.durable_partition AS part
 CROSS JOIN LATERAL (
   SELECT stored.base_offset, stored.payload FROM queen.durable_segment AS stored

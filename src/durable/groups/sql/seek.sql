@@ -3,8 +3,13 @@
 -- range, or the end if both are NULL. Leases and retry counts are cleared. An unknown group is
 -- registered with id $7, unless no partition matches. Partitions in which expired messages may become
 -- pending get an expiry check of kind $8, which makes the engine examine them at time $9.
--- Messages accepted after that time are never skipped.
-WITH target AS MATERIALIZED (
+-- Messages accepted after that time are never skipped. If $10, an unknown group is refused instead.
+WITH existing_group AS (
+  SELECT id FROM queen.durable_group WHERE tenant = $1 AND queue = $3 AND name = $2
+), refusal AS (
+  SELECT WHERE $10::boolean AND NOT EXISTS (TABLE existing_group)
+    AND NOT EXISTS (SELECT FROM queen.absent_groups($1, $3) WHERE name = $2)
+), target AS MATERIALIZED (
   SELECT part.id, part.queue_id, part.expired IS NOT NULL AS uses_expiry,
          CASE WHEN $5::bigint IS NOT NULL THEN queen.durable_offset_at(part.id, least($5::bigint, $9::bigint + 1))
          ELSE least(
@@ -26,8 +31,7 @@ WITH target AS MATERIALIZED (
     SELECT * FROM queen.durable_partition WHERE queue_id = owner.id AND name = $4
     OFFSET 0
   ) AS part
-), existing_group AS (
-  SELECT id FROM queen.durable_group WHERE tenant = $1 AND queue = $3 AND name = $2
+  WHERE NOT EXISTS (TABLE refusal)
 ), new_group AS (
   INSERT INTO queen.durable_group (id, tenant, queue, name, mode, from_us, created_us)
   SELECT $7, $1, $3, $2, CASE WHEN $5 IS NOT NULL THEN 'from' WHEN $6 IS NOT NULL THEN 'all' ELSE 'new' END,
@@ -51,4 +55,4 @@ WITH target AS MATERIALIZED (
   FROM target WHERE uses_expiry AND coalesce($5, $6) IS NOT NULL
   ON CONFLICT DO NOTHING
 )
-SELECT count(*) AS partitions FROM moved
+SELECT count(*) AS partitions, EXISTS (TABLE refusal) AS is_refused FROM moved

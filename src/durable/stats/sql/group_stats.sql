@@ -14,7 +14,8 @@
 -- An ack of earlier messages of the same delivery resets `attempts`, hence the minimum.
 -- $1 tenant, $2 limit, $3 offset, $4 queue (NULL: all), $5 permitted queues (NULL: all),
 -- $6 group (NULL: all), $7 and $8 the queue and group after which to start, $9 the partitions of a
--- large queue to examine, as in queue_stats.sql, $10 the total cost for queen.sampled_queues
+-- large queue to examine, as in queue_stats.sql, $10 the total cost for queen.sampled_queues, $11 text
+-- in the name of the group or queue (NULL: any)
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), joined AS MATERIALIZED (
@@ -22,6 +23,8 @@ WITH clock AS MATERIALIZED (
   WHERE grp.tenant = $1::uuid AND ($4::text IS NULL OR grp.queue = $4::text)
     AND ($5::text[] IS NULL OR grp.queue LIKE ANY ($5::text[]))
     AND ($6::text IS NULL OR grp.name = $6::text) AND (grp.queue, grp.name) > ($7::text, $8::text)
+    AND ($11::text IS NULL OR strpos(lower(grp.name), lower($11::text COLLATE "C")) > 0
+         OR strpos(lower(grp.queue), lower($11::text COLLATE "C")) > 0)
   ORDER BY grp.queue, grp.name LIMIT $2::bigint + $3::bigint
 ), searched AS MATERIALIZED (
   -- The queues in which an absent group can be on the page.
@@ -37,6 +40,8 @@ WITH clock AS MATERIALIZED (
   SELECT -row_number() OVER (), searched.name, absent.name, 'all', NULL, absent.created_us, false
   FROM searched CROSS JOIN LATERAL queen.absent_groups($1::uuid, searched.name) AS absent
   WHERE ($6::text IS NULL OR absent.name = $6::text) AND (searched.name, absent.name) > ($7::text, $8::text)
+    AND ($11::text IS NULL OR strpos(lower(absent.name), lower($11::text COLLATE "C")) > 0
+         OR strpos(lower(searched.name), lower($11::text COLLATE "C")) > 0)
   ORDER BY queue, name LIMIT $2::bigint OFFSET $3::bigint
 ), selected AS MATERIALIZED (
   SELECT queue.id, names.queue AS name,

@@ -1,0 +1,104 @@
+//! Skips or retries the message that blocks a group in one partition.
+//!
+//! `engine::dispatch` calls [`Planner::unblock`]. It is planned like an ack, so no pop or ack can
+//! come between its condition and its effect, and the dead letter commits with the cursor.
+
+use uuid::Uuid;
+
+use super::planner::{Plan, Planner};
+use super::settle::{self, FailedMessage};
+use crate::cache::CursorRef;
+use crate::storage::CursorState;
+use crate::types::{DeadLetterReason, Remedy, Unblock, UnblockOutcome};
+
+impl Planner<'_> {
+    pub(crate) fn unblock(&mut self, request: &Unblock) -> Plan<UnblockOutcome> {
+        let queue = self.queue(&request.queue)?;
+        let partition = self.partition_by_id(request.partition_id)?;
+        let cursor = match partition.filter(|partition| partition.queue == queue) {
+            Some(partition) => self.cursor_of(partition, &request.group)?,
+            None => None,
+        };
+        self.finish_validation()?;
+        let Some(cursor) = cursor else {
+            return Ok(UnblockOutcome::NotFound);
+        };
+        if self.blocking_offset(cursor) != Some(request.offset) {
+            return Ok(UnblockOutcome::NotBlocking);
+        }
+        match &request.remedy {
+            Remedy::Skip { error } => self.skip_blocking(cursor, request, error),
+            Remedy::Retry { lease_id } => Ok(self.retry_blocking(cursor, *lease_id)),
+        }
+    }
+
+    /// The message that the group must settle next, unless it has none.
+    fn blocking_offset(&self, cursor: CursorRef) -> Option<i64> {
+        let partition = self.cache.partition(cursor.partition);
+        let unconsumed = partition.unconsumed(cursor.group_id);
+        // A conflating group was given only the last message of its lease.
+        let mut offset = unconsumed.start.max(self.delivered_range(cursor).start);
+        while offset < unconsumed.end {
+            let own = self.own_range(cursor, offset..unconsumed.end);
+            if own.is_empty() {
+                return None;
+            }
+            offset = partition.expired.as_ref().map_or(own.start, |all| all.skip(own.start));
+            if offset == own.start {
+                return Some(offset);
+            }
+        }
+        None
+    }
+
+    /// Leaves a dead letter even if the queue keeps none, as `maxDeliveries` does.
+    fn skip_blocking(
+        &mut self,
+        cursor: CursorRef,
+        request: &Unblock,
+        error: &str,
+    ) -> Plan<UnblockOutcome> {
+        let offset = request.offset;
+        let record = self.read_one(cursor.partition, offset)?;
+        self.finish_validation()?;
+        let Some(record) = record else {
+            return Ok(UnblockOutcome::Damaged);
+        };
+        let before = self.cache.cursor(cursor);
+        let failure = FailedMessage {
+            offset,
+            error: error.to_owned(),
+            retries: before.retries,
+            reason: DeadLetterReason::Rejected,
+        };
+        self.dead_letter(cursor.partition, &request.group, failure, record);
+
+        let mut state = settle::expire(&before, offset + 1, self.now_us);
+        state.settled_count -= self.count_reserved(cursor, before.committed..state.committed);
+        // Otherwise the next message of the same delivery would be reported as stuck at once.
+        state.acked_us = self.now_us;
+        // The worker may have finished the rest of its batch, which would run again if it could
+        // no longer ack it.
+        let still_leased =
+            if before.is_leased(self.now_us) { state.batch_end - state.committed } else { 0 };
+        if still_leased > 0 {
+            state.lease_id = before.lease_id;
+            state.lease_until_us = before.lease_until_us;
+        }
+        self.move_cursor(cursor, state);
+        Ok(UnblockOutcome::Applied { still_leased })
+    }
+
+    /// Keeps the counts of failures and deliveries, so the queue's limits still apply.
+    fn retry_blocking(&mut self, cursor: CursorRef, lease_id: Option<Uuid>) -> UnblockOutcome {
+        let mut state = CursorState { held_until_us: 0, ..self.cache.cursor(cursor) };
+        if state.is_leased(self.now_us) {
+            if state.lease_id != lease_id {
+                return UnblockOutcome::Leased;
+            }
+            settle::release(&mut state);
+        }
+        self.move_cursor(cursor, state);
+        UnblockOutcome::Applied { still_leased: 0 }
+    }
+}

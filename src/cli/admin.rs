@@ -1,4 +1,4 @@
-//! Client commands that inspect and change queues, consumer groups, members, dead letters, keys,
+//! Client commands that inspect and change queues, members, dead letters, keys,
 //! timers, policies and grants (per-tenant quotas). `run` in the crate root calls one per
 //! invocation, and `output` prints its result.
 
@@ -9,13 +9,11 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::args::{
-    DlqCommand, GrantCommand, GroupCommand, KvCommand, PolicyCommand, TimerCommand, assignment,
-};
+use super::args::{DlqCommand, GrantCommand, KvCommand, PolicyCommand, TimerCommand, assignment};
 use super::client::{Client, PAGE_ROWS, escape};
 use super::json::{self, Json};
 use super::output::{self, confirm};
-use super::{CliError, CliResult, lookup, queues};
+use super::{CliError, CliResult, queues};
 
 #[derive(clap::Subcommand)]
 pub(super) enum QueueCommand {
@@ -47,7 +45,7 @@ pub(super) enum QueueCommand {
 }
 
 /// Formats an optional query parameter as `name=value`, or returns an empty string.
-fn filter(name: &str, value: Option<String>) -> String {
+pub(super) fn filter(name: &str, value: Option<String>) -> String {
     value.map(|value| format!("{name}={}", escape(&value))).unwrap_or_default()
 }
 
@@ -71,58 +69,6 @@ pub(super) fn queue(client: &Client, command: QueueCommand) -> CliResult {
             confirm(&client.options, &format!("delete {queue} with its messages"))?;
             let sentence = format!("Deleted the queue {queue}.");
             client.remove(&client.queue_path(&queue), "deleted", "queue", &sentence)
-        }
-    }
-}
-
-pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
-    match command {
-        GroupCommand::List { queue } if client.options.ephemeral => {
-            let queue = queue.ok_or(CliError::Usage("name an ephemeral queue".to_owned()))?;
-            let depth: Value = client.get(&format!("ephemeral/queues/{}/depth", escape(&queue)))?;
-            output::rows(
-                &client.options,
-                &depth["groups"],
-                &[("GROUP", "/group"), ("READY", "/pending"), ("SKIPPED", "/skipped")],
-            )
-        }
-        GroupCommand::List { queue } => client.list_by_offset(
-            &format!("consumer-groups?{}", filter("queue", queue)),
-            "",
-            &[
-                ("QUEUE", "/queueName"),
-                ("GROUP", "/name"),
-                ("STATE", "/state"),
-                ("PENDING", "/totalLag"),
-                ("OLDEST PENDING (S)", "/maxTimeLag"),
-                ("NO PROGRESS (S)", "/noProgressSeconds"),
-                ("LEASES", "/members"),
-            ],
-        ),
-        GroupCommand::Show { queue, group } => queues::show_group(client, &queue, &group),
-        GroupCommand::Seek { queue, group, position, create } => {
-            // The broker would create a misspelt group, which would then block retention.
-            lookup::require_durable_queue(client, &queue)?;
-            if !create {
-                lookup::require_group(client, &queue, &group)?;
-            }
-            let label = output::group_label(group.clone());
-            confirm(&client.options, &format!("move {label} to {position}"))?;
-            let target = match position.as_str() {
-                "start" => json!({"offset": 0}),
-                "end" => json!({"toEnd": true}),
-                time => json!({"timestamp": time}),
-            };
-            let response: Json =
-                client.post(&format!("{}/seek", client.group_path(&queue, &group)), target)?;
-            let sentence = format!("Moved the group {label} of {queue} to {position}.");
-            output::result(&client.options, &response, &sentence)
-        }
-        GroupCommand::Delete { queue, group } => {
-            let label = output::group_label(group.clone());
-            confirm(&client.options, &format!("delete {label} with its position"))?;
-            let sentence = format!("Deleted the group {label} from {queue}.");
-            client.remove(&client.group_path(&queue, &group), "deleted", "group", &sentence)
         }
     }
 }

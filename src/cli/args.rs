@@ -78,6 +78,10 @@ pub(super) enum GroupCommand {
         #[arg(long)]
         create: bool,
     },
+    /// Move the message that blocks a durable group to the dead letters
+    Skip(BlockerArgs),
+    /// Deliver the message that blocks a durable group again, without waiting
+    Retry(BlockerArgs),
     /// Delete a group from a queue
     Delete {
         /// Name of the queue
@@ -86,6 +90,21 @@ pub(super) enum GroupCommand {
         #[arg(value_parser = group_name)]
         group: String,
     },
+}
+
+#[derive(clap::Args)]
+pub(super) struct BlockerArgs {
+    /// Name of the queue
+    pub queue: String,
+    /// Name of the consumer group
+    #[arg(default_value = DEFAULT_GROUP_LABEL, value_parser = group_name)]
+    pub group: String,
+    /// The blocked partition, if there are several
+    #[arg(long, value_name = "NAME")]
+    pub partition: Option<String>,
+    /// Act only on the message at this offset, even if it has not failed yet
+    #[arg(long, requires = "partition")]
+    pub offset: Option<u64>,
 }
 
 #[derive(Subcommand)]

@@ -69,11 +69,21 @@ fn applies(option: &str, command: &str) -> bool {
                 || matches!(
                     first_word,
                     "queue" | "group" | "push" | "pop" | "tail" | "bench" | "top"
-                ) && !matches!(command, "group seek" | "group show")
+                ) && !matches!(
+                    command,
+                    "group seek" | "group show" | "group skip" | "group retry"
+                )
         }
         "yes" => matches!(
             command,
-            "queue delete" | "queue purge" | "group seek" | "group delete" | "dlq purge" | "pause"
+            "queue delete"
+                | "queue purge"
+                | "group seek"
+                | "group skip"
+                | "group retry"
+                | "group delete"
+                | "dlq purge"
+                | "pause"
         ),
         _ => true,
     }

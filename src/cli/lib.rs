@@ -15,6 +15,7 @@ mod client;
 mod command;
 mod connections;
 mod cpus;
+mod groups;
 mod input;
 mod invocation;
 mod json;
@@ -159,7 +160,7 @@ fn run(Cli { options, command }: Cli) -> CliResult {
         Command::Pause { switches } => status::pause(client, &switches),
         Command::Resume { switches } => status::resume(client, switches),
         Command::Queue(command) => admin::queue(client, command),
-        Command::Group(command) => admin::group(client, command),
+        Command::Group(command) => groups::group(client, command),
         Command::Dlq(command) => admin::dlq(client, command),
         Command::Kv(command) => admin::kv(client, command),
         Command::Timer(command) => admin::timer(client, command),

@@ -126,7 +126,7 @@ fn print_overview(overview: &Overview) -> CliResult {
     for item in elements(&overview.attention["items"]) {
         output::line(activity::problem(item))?;
         output::line(format!("{INDENT}{}", text(&item["remedy"])))?;
-        if let Some(command) = next_command(item) {
+        for command in next_commands(item).unwrap_or_default() {
             output::line(format!("{INDENT}$ queen {command}"))?;
         }
     }
@@ -136,10 +136,10 @@ fn print_overview(overview: &Overview) -> CliResult {
     Ok(())
 }
 
-/// The command that shows more about an item of the attention list, or remedies it.
-fn next_command(item: &Value) -> Option<String> {
+/// The commands that show more about an item of the attention list, or remedy it.
+fn next_commands(item: &Value) -> Option<Vec<String>> {
     let command = match item["kind"].as_str()? {
-        "paused" => return Some("resume".to_owned()),
+        "paused" => return Some(vec!["resume".to_owned()]),
         "no_workers" | "failing_service" | "service_timeouts" | "overloaded_service" => "services",
         "lost_messages" => "members",
         "failing_group" => "queue show",
@@ -154,7 +154,12 @@ fn next_command(item: &Value) -> Option<String> {
     let names = [Some(item["queue"].as_str()?), group].into_iter().flatten();
     // Without the separator, such a name would be parsed as an option.
     let separator = if names.clone().any(|name| name.starts_with('-')) { " --" } else { "" };
-    Some(format!("{command}{separator} {}", Vec::from_iter(names.map(quote)).join(" ")))
+    let arguments = Vec::from_iter(names.map(quote)).join(" ");
+    let mut commands = vec![command];
+    if item["kind"] == "stuck_group" {
+        commands.extend(["group retry", "group skip"]);
+    }
+    Some(commands.iter().map(|command| format!("{command}{separator} {arguments}")).collect())
 }
 
 /// Quotes a name, so that a command is safe to paste into a POSIX shell.

@@ -39,6 +39,7 @@ const EPHEMERAL_LAYERS: &[&str] = &["shard", "api registry routing", "types"];
 const CLI_LAYERS: &[&str] = &[
     "invocation",
     "command",
+    "groups",
     "admin backup bench connections cpus pop request_reply services status token top",
     "queues messages",
     "lookup",

@@ -41,6 +41,51 @@ fn connection_is_listed_and_closed() {
 }
 
 #[test]
+fn blocking_message_is_retried_and_skipped() {
+    let database = Database::create();
+    let broker = on_database(&database).set("QUEEN_STALL_MS", 1_000).start();
+    let shell = Shell::at(&broker);
+    let post = |path: &str, body: Value| broker.plain_client().post(path, &body);
+    let settle = |partition: &str, status: &str| {
+        let pop = format!("/api/v1/pop/queue/q/partition/{partition}?batch=1");
+        let message = broker.plain_client().get(&pop).expect(200)["messages"][0].take();
+        let ack = json!({
+            "transactionId": message["transactionId"], "partitionId": message["partitionId"],
+            "status": status, "error": "boom",
+        });
+        post("/api/v1/ack", ack).expect(200);
+    };
+    shell.run(&[("queue configure q retryDelay=3600000", 0, "")]);
+    let items = ["a", "a", "b", "c"].map(|it| json!({"queue": "q", "partition": it, "payload": 1}));
+    post("/api/v1/push", json!({"items": items})).expect(201);
+    settle("c", "completed");
+    settle("a", "failed");
+    settle("b", "failed");
+    eventually("both partitions are stuck", || {
+        let path = "/api/v1/consumer-groups/__QUEUE_MODE__/queues/q/blockers";
+        broker.plain_client().get(path).json()["blockers"][1]["state"] == "Stuck"
+    });
+    assert!(wait_for(&shell, "status", "$ queen group skip q").contains("$ queen group retry q"));
+    shell.run(&[
+        ("group seek q (default) start", 2, "repeat 1 message and skip 0 messages"),
+        ("group seek q (default) end", 2, "repeat 0 messages and skip 3 messages"),
+        ("group skip q -y", 2, "(a, b); choose one with --partition"),
+        ("group skip q other -y", 3, "no consumer group"),
+        ("group skip q --partition a --offset 1 -y", 3, "nothing was changed"),
+        ("group retry q --partition b", 0, "message 0 of partition b"),
+    ]);
+    settle("b", "completed");
+    shell.run(&[
+        ("group skip q", 2, "--yes"),
+        ("group skip q -y", 0, "Moved message 0 of partition a to the dead letters."),
+        ("group skip q -y", 3, "nothing was changed"),
+        ("dlq list q", 0, "skipped by an operator: boom"),
+    ]);
+    settle("a", "completed");
+    shell.run(&[("pop q", 3, "no messages")]);
+}
+
+#[test]
 fn stuck_group_is_found_and_purged() {
     let database = Database::create();
     let broker = on_database(&database).set("QUEEN_STALL_MS", 1_000).start();

@@ -290,8 +290,8 @@ impl Finding<'_> {
                  take this long, raise the lease time."
             }
             Problem::Stuck(_) => {
-                "Inspect the blocking message with `queen group show`, then fix the worker or \
-                 seek past it."
+                "Inspect the blocking message with `queen group show`, then fix the worker and run \
+                 `queen group retry`, or move it to the dead letters with `queen group skip`."
             }
             Problem::Failing { .. } => {
                 "Read the queue's last error, then fix the worker or its dependency."

@@ -17,6 +17,7 @@ from urllib.request import Request, urlopen
 
 from dashboard_charts import check_time_axis
 from dashboard_forms import FormChecks
+from dashboard_groups import GroupChecks
 from dashboard_scenario import CLIENTS, SERVICE_WORKERS, WORKER_ERROR, Client, scenario
 from dashboard_services import HANDLER_ERROR, PROBLEMS, SLOW_HOST, services
 from playwright.sync_api import expect, sync_playwright
@@ -262,13 +263,12 @@ def check_stuck_group():
 
 
 def check_dot_segments():
-    """Browsers shorten such a path, so "Skip message" would seek the whole queue."""
-    pop = "pop/queue/dots/partition/{}?consumerGroup=g&subscriptionMode=all&batch=1"
-    for partition in "..", "other":
-        api("push", {"items": [{"queue": "dots", "partition": partition, "payload": n} for n in range(2)]})
-    api(pop.format(".."))
-    visit("groups/g/dots", "Skip message")
-    page.get_by_role("button", name="Skip message").click()
+    """Browsers shorten such a path, so the request would reach another route."""
+    pop = "pop/queue/dots?consumerGroup=..&subscriptionMode=all&autoAck=true"
+    api("push", {"items": [{"queue": "dots", "payload": 1}]})
+    api(pop)
+    visit("durable/dots/Groups", "Seek")
+    page.get_by_role("button", name="Seek").click()
     page.locator("dialog [type=submit]").click()
     alert = page.locator("dialog [role=alert]")
     expect(alert).to_contain_text("curl --path-as-is")
@@ -277,7 +277,7 @@ def check_dot_segments():
 
     flags = [f"-H{name}: {value}" for name, value in headers(TENANT).items()]
     subprocess.check_output(["curl", "-sf", "--path-as-is", *flags, "-X", method, "-d", body, URL + path])
-    assert [api(pop.format(name))["messages"][0]["data"] for name in ("..", "other")] == [1, 0]
+    assert api(pop)["messages"][0]["data"] == 1
     api("resources/queues/dots", method="DELETE")
 
 
@@ -474,6 +474,7 @@ with sync_playwright() as playwright:
         check_paging()
         check_keys_and_timers()
         check_dot_segments()
+        GroupChecks(page, api, visit).run()
         check_ignored_tenant()
         check_scenario()
         check_services()

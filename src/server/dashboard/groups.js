@@ -12,15 +12,18 @@ import {
   ago,
   duration,
   groupLabel,
+  groupName,
   ifCounted,
   time,
+  useSearch,
 } from "./components.js";
+import { Seek } from "./seek.js";
+import { Retry, Skip } from "./unblock.js";
 
-/** Worst first. */
 const STATES = {
   Stuck: {
     tone: "critical",
-    meaning: "Messages are delivered but not acknowledged. Fix the worker, or seek past the blocking message.",
+    meaning: "Messages are delivered but not acknowledged. Fix the worker and retry, or skip the blocking message.",
   },
   Failing: { tone: "warning", meaning: "Most of the recent jobs have failed. The queue's page has the last error." },
   Idle: {
@@ -42,26 +45,9 @@ const state = (row) =>
 const sampleAge = (row) => figure(row, "statsAge") > 0 && `${duration(row.statsAge * 1000)} ago`;
 /** Null until the queue has been counted. */
 const figure = (row, field) => (row.partial ? null : row[field]);
-const rank = (row) => Object.keys(STATES).indexOf(row.state);
-const worstFirst = (rows) => rows.sort((a, b) => rank(a) - rank(b) || b.totalLag - a.totalLag);
 const queueLink = (row) => html`<a href=${url`#/durable/${row.queueName}/Groups`}>${row.queueName}</a>`;
 const whileLagging = (row, seconds) =>
   figure(row, "totalLag") > 0 ? (seconds ? duration(seconds * 1000) : "< 1 s") : null;
-
-function Seek({ queueName, name }) {
-  const run = ({ position, at }) => {
-    if (position === "time" && !at) throw new Error("Choose a time.");
-    const target = { start: { offset: 0 }, end: { toEnd: true }, time: { timestamp: new Date(at) } };
-    return call("POST", url`consumer-groups/${name}/queues/${queueName}/seek`, target[position]);
-  };
-  return html`<${Action} label="Seek" destructive run=${run}>
-    <p>The group <b>${groupLabel(name)}</b> will skip or repeat messages, and lose its leases.</p>
-    <label>Position<select name="position">
-      <option value="start">Oldest message</option><option value="end">After the newest message</option><option value="time">The time below</option>
-    </select></label>
-    <label>Local time<input name="at" type="datetime-local" step="1" /></label>
-  <//>`;
-}
 
 function Delete({ queueName, name }) {
   async function run() {
@@ -74,17 +60,14 @@ function Delete({ queueName, name }) {
   <//>`;
 }
 
-/** Moves the cursor of the blocked partition only. */
-function Skip({ queueName, name, blocking }) {
-  const path = url`consumer-groups/${name}/queues/${queueName}/partitions/${blocking.partition}/seek`;
-  return html`<${Action} label="Skip message" destructive run=${() => call("POST", path, { offset: blocking.offset + 1 })}>
-    <p>The group <b>${groupLabel(name)}</b> will not process <b>${blocking.transactionId}</b>, and continues with the next message of
-      the partition <b>${blocking.partition}</b>.</p>
-  <//>`;
+export function Groups({ queue }) {
+  const [text, box] = useSearch("Filter by name");
+  const search = groupName(text);
+  return html`<div class="stack"><div class="toolbar">${box}</div><${GroupListing} key=${search} queue=${queue} search=${search} /></div>`;
 }
 
-export const Groups = ({ queue }) => html`<${Listing} byOffset
-  load=${(page) => get(withQuery("consumer-groups", { queue, ...page })).then(worstFirst)}
+const GroupListing = ({ queue, search }) => html`<${Listing} byOffset
+  load=${(page) => get(withQuery("consumer-groups", { queue, search, sort: "state", ...page }))}
   columns=${{
     Group: (row) => html`<a href=${url`#/groups/${row.name}/${row.queueName}`}>${groupLabel(row.name)}</a>`,
     ...(!queue && { Queue: queueLink }),
@@ -96,7 +79,7 @@ export const Groups = ({ queue }) => html`<${Listing} byOffset
   }}
   numeric=${["Pending", "Leases"]}
   actions=${(row) => html`<${Seek} ...${row} /><${Delete} ...${row} />`}
-  empty="No consumer groups. A group is created by its first pop." />`;
+  empty=${search ? "No group or queue has such a name." : "No consumer groups. A group is created by its first pop."} />`;
 
 function Blocking({ group }) {
   const { blocking } = group;
@@ -110,7 +93,7 @@ function Blocking({ group }) {
     "Transaction id": blocking.transactionId,
     Payload: "data" in blocking ? html`<${Payload} value=${blocking.data} />` : "unavailable",
   };
-  return html`<div class="toolbar"><h2>${group.state === "Stuck" ? "Blocking message" : "Oldest pending message"}</h2><${Skip} ...${group} /></div>
+  return html`<div class="toolbar"><h2>${group.state === "Stuck" ? "Blocking message" : "Oldest pending message"}</h2>${blocking.attempts > 0 && html`<${Retry} ...${group} />`}<${Skip} ...${group} /></div>
     <dl class="card fields">${Object.entries(fields).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{GrantReply, PolicyChange};
 use queen_ephemeral::registry::QueueReservation;
-use queen_ephemeral::types::{Configure, Declaration, Grant, QueueRef};
+use queen_ephemeral::types::{Configure, Declaration, Grant, QueueRef, Tier};
 use queen_types::{PauseTarget, Policies, QueueName, RequestError, RequestId, TenantId};
 
 /// Implemented by the server on top of the shard channels and the queue registry. Never blocks.
@@ -15,6 +15,9 @@ pub trait Shards {
         &self,
         declaration: &Declaration,
     ) -> Result<Configure<'static>, RequestError>;
+
+    /// The tier of a queue on the shards, or `None` if it does not exist there.
+    fn tier(&self, tenant: TenantId, queue: &str) -> Option<Tier>;
 
     /// Reserves capacity for a new queue. Returns `None` if it exists, and an error at a limit.
     fn reserve(

@@ -30,6 +30,10 @@ impl Declared {
         true
     }
 
+    pub(crate) fn contains(&self, tenant: TenantId, queue: &str) -> bool {
+        self.tenants.get(&tenant).is_some_and(|queues| queues.contains_key(queue))
+    }
+
     /// Returns whether the declaration existed.
     pub(crate) fn remove(&mut self, tenant: TenantId, queue: &str) -> bool {
         let Some(queues) = self.tenants.get_mut(&tenant) else {

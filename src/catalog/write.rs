@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::event_loop::WRITE_TIMEOUT;
 use super::{Catalog, CatalogOp, CatalogRequest, PolicyChange, Shards, StoreItem};
 use queen_ephemeral::registry::QueueReservation;
-use queen_ephemeral::types::{Configure, Declaration};
+use queen_ephemeral::types::{Configure, Declaration, Tier};
 use queen_postgres::DbError;
 use queen_types::{QueueName, RequestError, TenantId};
 
@@ -82,23 +82,35 @@ impl<S: Shards> Catalog<S> {
         }
     }
 
-    /// Reserves capacity for new queues and rejects the declarations that exceed a limit.
+    /// Reserves capacity for new queues and rejects the declarations that exceed a limit or lack
+    /// a queue that must exist.
     fn reserve(&mut self, batch: Vec<CatalogRequest>) -> Vec<Accepted> {
-        let shards = &mut self.queue.shards;
         let mut accepted = Vec::with_capacity(batch.len());
         for request in batch {
             let reserved = match &request.op {
+                CatalogOp::Declare(configure) if configure.must_exist => {
+                    self.require_queue(request.tenant, configure.queue.as_str()).map(|()| None)
+                }
                 CatalogOp::Declare(configure) => {
-                    shards.reserve(request.tenant, configure.queue.as_str())
+                    self.queue.shards.reserve(request.tenant, configure.queue.as_str())
                 }
                 _ => Ok(None),
             };
             match reserved {
                 Ok(reservation) => accepted.push(Accepted { request, reservation }),
-                Err(err) => shards.reject(request.request_id, err),
+                Err(err) => self.queue.shards.reject(request.request_id, err),
             }
         }
         accepted
+    }
+
+    /// Fails if the queue does not exist, or the shards have yet to apply its removal.
+    fn require_queue(&self, tenant: TenantId, queue: &str) -> Result<(), RequestError> {
+        let is_implicit = self.queue.shards.tier(tenant, queue) == Some(Tier::Implicit);
+        if is_implicit || self.declared.contains(tenant, queue) {
+            return Ok(());
+        }
+        Err(RequestError::QueueNotFound { queue: queue.into() })
     }
 
     /// Passes a committed change to the shards, which apply it and reply.
@@ -108,7 +120,15 @@ impl<S: Shards> Catalog<S> {
             CatalogOp::Declare(mut configure) => {
                 // The queue may have expired before or during the commit.
                 self.collect_expired();
-                self.expired.remove(&(tenant, name_of(&configure.queue)));
+                let key = (tenant, name_of(&configure.queue));
+                if configure.must_exist
+                    && let Err(err) = self.require_queue(tenant, configure.queue.as_str())
+                {
+                    // The queue was removed during the commit, so its new row must be deleted.
+                    self.expired.insert(key);
+                    return self.queue.shards.reject(request_id, err);
+                }
+                self.expired.remove(&key);
                 self.declared.put(&declaration_of(tenant, &configure));
                 configure.stored = true;
                 self.queue.shards.declare(request_id, tenant, configure, accepted.reservation);

@@ -230,7 +230,7 @@ pub enum RequestError {
     PolicyNotFound,
     #[error("the tenant has reached its limit of {POLICIES_MAX} policies; delete or combine some")]
     TooManyPolicies,
-    /// Returned only by the ephemeral depth route.
+    /// Returned by the ephemeral depth route, and by a configure with `mustExist`.
     #[error("queue {queue:?} does not exist")]
     QueueNotFound { queue: Arc<str> },
 }

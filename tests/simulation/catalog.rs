@@ -202,6 +202,7 @@ fn configure(queue: &'static str, length: u64) -> Command<'static> {
         queue: QueueName::new(queue).expect("a name"),
         options: QueueOptions { max_length: Some(length), ..QueueOptions::default() },
         options_as_sent: format!("{{\"maxLength\":{length}}}").into(),
+        must_exist: false,
         stored: false,
     }))
 }

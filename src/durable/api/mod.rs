@@ -104,6 +104,7 @@ pub fn put_reply(
         Reply::Claimed(outcome) => streams::api::claim::response(outcome).write(style, out),
         Reply::Configured(configured) => configure::response(configured).write(style, out),
         Reply::NoEncryptionKey => ApiError::bad_request(configure::NO_KEY).write(style, out),
+        Reply::NoSuchQueue => configure::no_such_queue().write(style, out),
         Reply::Extended(extended) => extend::response(extended).write(style, out),
         Reply::Replayed(outcome) => dlq::api::replay::response(outcome).write(style, out),
         Reply::Unblocked(outcome) => groups::api::unblock::response(*outcome).write(style, out),

@@ -18,6 +18,7 @@ impl Planner<'_> {
         let queue = self.queue(&configure.queue)?;
         let before = match self.cache.queue(queue).row.clone() {
             Some(row) => row,
+            None if configure.must_exist => return Ok(Reply::NoSuchQueue),
             None => QueueRow { options: QueueOptions::default(), ..self.new_queue_row(queue) },
         };
         // Messages pushed earlier in this batch are stored under the old options.

@@ -200,6 +200,8 @@ pub struct Configure {
     pub(crate) queue: Box<str>,
     /// Reset omitted options to their defaults (`mode: "replace"`).
     pub(crate) replace: bool,
+    /// Fail instead of creating the queue.
+    pub(crate) must_exist: bool,
     pub(crate) changes: OptionChanges,
     /// One sentence for each value that decoding has clamped.
     pub(crate) warnings: Vec<String>,

@@ -29,7 +29,7 @@ pub(crate) use kv::{
     FailedPrecondition, Increment, KvAction, KvConflict, KvOp, KvOutcome, KvPage, KvResult, KvRow,
     KvWrite, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, parse_counter,
 };
-pub(crate) use options::{OptionChange, OptionChanges};
+pub(crate) use options::{OptionChange, OptionChanges, OptionLayer};
 pub use options::{OwnOptions, QueueOptions};
 pub(crate) use queen_types::PayloadError;
 pub(crate) use queen_types::{DEFAULT_PARTITION, QUEUE_MODE_GROUP};

@@ -93,6 +93,14 @@ pub struct OwnOptions {
     default_lease_s: u32,
 }
 
+/// The options that both `configure` and a policy can set, as one of the two has set them.
+#[derive(Debug)]
+pub(crate) struct OptionLayer {
+    pub(crate) defaults: DurableDefaults,
+    pub(crate) ttl_ms: Option<u64>,
+    pub(crate) expires_ms: Option<u64>,
+}
+
 impl OwnOptions {
     /// Without a stored record, the values that differ from their default count as set.
     fn of(options: &QueueOptions) -> OwnOptions {
@@ -202,6 +210,40 @@ impl QueueOptions {
         self.configured_retry_limit().or(default).unwrap_or(self.retry_limit)
     }
 
+    /// The values that `configure` has set, whether or not a policy lowers them.
+    pub(crate) fn own_layer(&self) -> OptionLayer {
+        let own = OwnOptions::of(self);
+        let ages_s = [own.retention_s, own.completed_retention_s].into_iter().flatten();
+        let retention_s = match own.retention_enabled {
+            Some(true) => ages_s.filter(|&age_s| age_s > 0).min(),
+            Some(false) => Some(0),
+            None => None,
+        };
+        let defaults = DurableDefaults {
+            lease_s: own.lease_s,
+            retry_limit: own.retry_limit,
+            retry_delay_ms: own.retry_delay_ms,
+            max_deliveries: own.max_deliveries,
+            dedup_window_s: own.dedup_window_s,
+            retention_s,
+        };
+        OptionLayer { defaults, ttl_ms: self.own_ttl_ms(), expires_ms: self.queue_expires_ms }
+    }
+
+    /// The values of the policy, whether or not the queue's own override them.
+    pub(crate) fn policy_layer(&self) -> OptionLayer {
+        OptionLayer {
+            defaults: self.policy_defaults,
+            ttl_ms: self.policy_ttl_ms,
+            expires_ms: self.policy_expires_ms,
+        }
+    }
+
+    fn own_ttl_ms(&self) -> Option<u64> {
+        let max_wait_ms = (self.max_wait_s > 0).then(|| u64::from(self.max_wait_s) * 1_000);
+        lower_limit(self.message_ttl_ms, max_wait_ms)
+    }
+
     /// The definition that [`QueueOptions::set_policy`] last applied.
     pub(crate) fn policy(&self) -> PolicyDefinition {
         PolicyDefinition {
@@ -225,9 +267,8 @@ impl QueueOptions {
     /// The queue's TTL rules. The TTL is the lowest of `message_ttl_ms`, `policy_ttl_ms` and
     /// `max_wait_s`.
     pub(crate) fn ttl(&self) -> QueueTtl {
-        let max_wait_ms = (self.max_wait_s > 0).then(|| u64::from(self.max_wait_s) * 1_000);
         QueueTtl {
-            ttl_ms: lower_limit(lower_limit(self.message_ttl_ms, self.policy_ttl_ms), max_wait_ms),
+            ttl_ms: lower_limit(self.own_ttl_ms(), self.policy_ttl_ms),
             delay_us: i64::from(self.delay_s) * 1_000_000,
             cutoff: self.expiry_cutoff,
         }

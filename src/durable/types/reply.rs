@@ -20,6 +20,8 @@ pub enum Reply {
     Configured(Box<Configured>),
     /// `configure` has changed nothing, because it sets `encryptionEnabled` and there is no key.
     NoEncryptionKey,
+    /// `configure` has changed nothing, because it has `mustExist` and there is no such queue.
+    NoSuchQueue,
     /// One outcome per pushed message, in request order.
     Pushed(Vec<PushOutcome>),
     Popped(Box<Popped>),

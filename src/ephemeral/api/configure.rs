@@ -20,10 +20,13 @@ use queen_types::RequestError;
 use queen_types::limits;
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 #[schemars(rename = "EphemeralConfigure")]
 struct ConfigureBody<'a> {
     #[schemars(with = "String", length(min = 1))]
     queue: Option<String>,
+    /// If true, a queue that does not exist is not created, and the response is 404.
+    must_exist: Option<bool>,
     // Kept as text, because it is stored and echoed exactly as sent.
     #[serde(borrow)]
     #[schemars(with = "Option<RawOptions<'a>>")]
@@ -108,6 +111,7 @@ pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
         queue,
         options: read_options(text)?,
         options_as_sent: Cow::Borrowed(text),
+        must_exist: body.must_exist.unwrap_or(false),
         stored: false,
     })))
 }
@@ -121,6 +125,7 @@ pub fn read_declaration(queue: &str, options: &str) -> Result<Configure<'static>
         queue: queue_name(queue.to_owned())?,
         options: read_options(options)?,
         options_as_sent: Cow::Owned(options.to_owned()),
+        must_exist: false,
         stored: true,
     })
 }

@@ -163,6 +163,7 @@ fn configure_reports_sent_and_effective_options() {
         queue: name(r#"a"b"#),
         options: QueueOptions::default(),
         options_as_sent: r#"{ "maxLength":1000 }"#.into(),
+        must_exist: false,
         stored: false,
     }));
     let reply = Reply::Configured { effective: OPTIONS, durable: false };

@@ -26,7 +26,9 @@ use queen_ephemeral::api::read_options;
 use queen_ephemeral::registry::{OptionRules, QueueRegistry, QueueReservation, SharedQueue};
 use queen_ephemeral::routing;
 use queen_ephemeral::shard::reloads;
-use queen_ephemeral::types::{Command, Configure, Declaration, Grant, QueueRef, ShardMessage};
+use queen_ephemeral::types::{
+    Command, Configure, Declaration, Grant, QueueRef, ShardMessage, Tier,
+};
 use queen_types::limits::START_WAIT_MS;
 use queen_types::{
     DEFAULT_PARTITION, PauseTarget, Policies, QueueName, RequestError, RequestId, ShutdownToken,
@@ -217,6 +219,10 @@ impl Shards for ShardCores {
         declaration: &Declaration,
     ) -> Result<Configure<'static>, RequestError> {
         queen_ephemeral::api::read_declaration(&declaration.queue, &declaration.options)
+    }
+
+    fn tier(&self, tenant: TenantId, queue: &str) -> Option<Tier> {
+        self.registry.tier(tenant, queue)
     }
 
     fn reserve(

@@ -13,6 +13,7 @@ mod grant_requirement;
 mod grant_routes;
 mod grants;
 mod manual_changes;
+mod must_exist;
 mod outage;
 mod overload;
 mod pause;

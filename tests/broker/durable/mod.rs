@@ -18,6 +18,7 @@ mod groups;
 mod idle_partitions;
 mod kills;
 mod monitoring;
+mod must_exist;
 mod outage;
 mod paused;
 mod policy_defaults;

@@ -408,6 +408,7 @@ fn drive_shard(number: u16, registry: &Arc<QueueRegistry>, policy: Policy) {
         queue: queue(),
         options,
         options_as_sent: "{}".into(),
+        must_exist: false,
         stored: false,
     })));
     for round in 0..ROUNDS {

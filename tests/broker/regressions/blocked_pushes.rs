@@ -124,6 +124,7 @@ fn full_queue(pair: &mut ShardPair, holder: usize) {
             queue: QueueName::new(QUEUE).expect("valid name"),
             options,
             options_as_sent: "{}".into(),
+            must_exist: false,
             stored: false,
         })),
     );

@@ -98,6 +98,7 @@ impl TestShard {
                 queue: queue(),
                 options,
                 options_as_sent: Cow::Borrowed("{}"),
+                must_exist: false,
                 stored: false,
             })),
         );

@@ -66,6 +66,7 @@ fn configure(options: QueueOptions) -> Command<'static> {
         queue: queue(),
         options,
         options_as_sent: "{}".into(),
+        must_exist: false,
         stored: false,
     }))
 }

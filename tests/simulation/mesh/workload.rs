@@ -578,6 +578,7 @@ impl Workload {
             queue: QueueName::new(queue).expect("a name"),
             options,
             options_as_sent: "{}".into(),
+            must_exist: false,
             stored: false,
         }));
         (Kind::Configure(effective), command)

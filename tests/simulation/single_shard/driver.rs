@@ -524,6 +524,7 @@ impl Simulation {
             queue: QueueName::new(queue).expect("a name"),
             options,
             options_as_sent: "{}".into(),
+            must_exist: false,
             stored: false,
         }));
         let (_, reply) = self.command(tenant, command)?;

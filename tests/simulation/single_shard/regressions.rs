@@ -109,6 +109,7 @@ impl Core {
             queue: QueueName::new("q").expect("a name"),
             options: QueueOptions { window_buffer, ..QueueOptions::default() },
             options_as_sent: "{}".into(),
+            must_exist: false,
             stored: false,
         })));
         assert!(matches!(reply, Some(Reply::Configured { .. })), "{reply:?}");

@@ -249,6 +249,7 @@ fn republishing_stops_at_a_cycle_or_a_full_queue() {
             engine.start(Command::Configure(Box::new(Configure {
                 queue: number.to_string().into(),
                 replace: false,
+                must_exist: false,
                 warnings: Vec::new(),
                 changes,
             })));

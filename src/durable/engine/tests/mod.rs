@@ -215,6 +215,7 @@ impl Harness {
         self.call(Command::Configure(Box::new(Configure {
             queue: "q".into(),
             replace: false,
+            must_exist: false,
             changes,
             warnings: Vec::new(),
         })))

@@ -172,8 +172,13 @@ fn compare_pops(is_cold: bool, actions: &[(u8, usize)]) {
                     max_deliveries: Set([0, 1, 2][n / 4 % 3]),
                     ..OptionChanges::default()
                 };
-                let configure =
-                    Configure { queue: queue.into(), replace: false, changes, warnings: vec![] };
+                let configure = Configure {
+                    queue: queue.into(),
+                    replace: false,
+                    must_exist: false,
+                    changes,
+                    warnings: vec![],
+                };
                 engine.call(Command::Configure(Box::new(configure))).unwrap();
             }
             // From here on, messages also expire in the background.

@@ -12,6 +12,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::{OptionsView, unset_options, validate};
+use crate::query::api::error_response;
 use crate::types::{Command, Configure, Configured, OnExpired, OptionChange, OptionChanges};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::ttl::{DurationField, QUEUE_EXPIRES, TTL};
@@ -26,11 +27,14 @@ pub(crate) const NO_KEY: &str = "encryptionEnabled needs a key; set QUEEN_ENCRYP
                                  broker, or leave the option out";
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 struct ConfigureBody {
     #[schemars(with = "String", length(min = 1))]
     queue: Option<String>,
     /// `merge` (the default) or `replace`.
     mode: Option<String>,
+    /// If true, a queue that does not exist is not created, and the response is 404.
+    must_exist: Option<bool>,
     /// Null resets an option. Options are also accepted at the top level.
     #[schemars(with = "Option<RawOptions>")]
     options: Option<Box<RawValue>>,
@@ -153,9 +157,15 @@ fn decode(request: &Request<'_>) -> Result<Configure, ApiError> {
     Ok(Configure {
         queue: validate::name(queue.into(), || "queue".into())?,
         replace,
+        must_exist: body.must_exist.unwrap_or(false),
         changes,
         warnings,
     })
+}
+
+pub(crate) fn no_such_queue() -> JsonResponse {
+    let text = "the queue does not exist; to create it, leave out mustExist";
+    error_response(404, "not_found", text)
 }
 
 fn clamp_warning(key: &str, sent: &RawOption, applied: &OptionChange<u32>) -> Option<String> {

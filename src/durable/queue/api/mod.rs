@@ -19,7 +19,7 @@ use bytes::BytesMut;
 use serde_json::json;
 use uuid::{ContextV7, Timestamp, Uuid};
 
-pub(crate) use self::options::{OptionsView, unset_options};
+pub(crate) use self::options::{OptionLayerView, OptionsView, unset_options};
 use crate::types::MessageAddress;
 use queen_api::JsonResponse;
 use queen_api::timestamp::put_timestamp;

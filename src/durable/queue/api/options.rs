@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::types::{OnExpired, QueueOptions};
+use crate::types::{OnExpired, OptionLayer, QueueOptions};
 use queen_api::write_json::thousandths;
 
 /// The protocol's nominal default for `retryDelay`, reported when the option is unset.
@@ -76,6 +76,36 @@ impl From<&QueueOptions> for OptionsView {
             priority: options.priority,
             retention_sink_hold: options.sink_hold.clone(),
             retention_sink_hold_max_seconds: options.sink_hold_max_s,
+        }
+    }
+}
+
+/// The options that both `configure` and a policy can set. Null means not set.
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct OptionLayerView {
+    lease_time: Option<u32>,
+    retry_limit: Option<u32>,
+    retry_delay: Option<u32>,
+    max_deliveries: Option<u32>,
+    dedup_window_seconds: Option<u32>,
+    /// 0 if retention is turned off.
+    retention_seconds: Option<u32>,
+    ttl_ms: Option<u64>,
+    queue_expires_ms: Option<u64>,
+}
+
+impl From<OptionLayer> for OptionLayerView {
+    fn from(OptionLayer { defaults, ttl_ms, expires_ms }: OptionLayer) -> OptionLayerView {
+        OptionLayerView {
+            lease_time: defaults.lease_s,
+            retry_limit: defaults.retry_limit,
+            retry_delay: defaults.retry_delay_ms,
+            max_deliveries: defaults.max_deliveries,
+            dedup_window_seconds: defaults.dedup_window_s,
+            retention_seconds: defaults.retention_s,
+            ttl_ms,
+            queue_expires_ms: expires_ms,
         }
     }
 }

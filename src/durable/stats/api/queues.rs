@@ -9,7 +9,7 @@ use crate::query::api::{
 };
 use crate::query::totals::QueueTotals;
 use crate::query::{self, Query, QueryContext, QueryError, QueryResult};
-use crate::queue::api::{OptionsView, unset_options};
+use crate::queue::api::{OptionLayerView, OptionsView, unset_options};
 use crate::stats::large::{Sampling, ranked_partitions};
 use crate::stats::store::{MessageCounts, PARTITIONS_MAX, QueueSelector, QueueStats, ROWS_MAX};
 use crate::storage::TenantUsage;
@@ -231,6 +231,10 @@ struct QueueDetail<'a> {
     options: OptionsView,
     /// Names `retryLimit` and `retryDelay` while they are unset, and so have only nominal values.
     unset_options: Vec<&'static str>,
+    /// The values that `configure` has set. `options` has those in effect.
+    own_options: OptionLayerView,
+    /// The values of the policy that matches the queue.
+    policy_options: OptionLayerView,
     /// The last error that a consumer reported to this leader. Needs the permission to consume.
     #[serde(skip_serializing_if = "Option::is_none")]
     last_error: Option<ConsumerErrorView<'a>>,
@@ -253,9 +257,15 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             timestamp: Timestamp(error.time_us),
         });
         let fields = QueueSummary::from(stats).fields;
-        let options = OptionsView::from(&stats.options);
-        let unset_options = unset_options(&stats.options);
-        Ok(JsonResponse::ok(&QueueDetail { fields, page, options, unset_options, last_error }))
+        Ok(JsonResponse::ok(&QueueDetail {
+            fields,
+            page,
+            options: OptionsView::from(&stats.options),
+            unset_options: unset_options(&stats.options),
+            own_options: stats.options.own_layer().into(),
+            policy_options: stats.options.policy_layer().into(),
+            last_error,
+        }))
     })
 }
 

@@ -41,7 +41,13 @@ impl Shard {
             configure.stored.then(|| self.registry.reserve_stored_queue(tenant, name));
         let _reservation = reservation.transpose()?;
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
-            let queue = self.find_or_create_queue(event, tenant, name)?;
+            // The catalog has checked the condition of a stored declaration.
+            let queue = if configure.must_exist && !configure.stored {
+                let found = self.find_listed_queue(event, tenant, name);
+                found.ok_or_else(|| RequestError::QueueNotFound { queue: name.into() })?
+            } else {
+                self.find_or_create_queue(event, tenant, name)?
+            };
             let shared = Arc::clone(&self.queues[queue].shared);
             let declared = self.registry.declare(&shared, &configure.options);
             let Some(effective) = declared else {

@@ -141,8 +141,13 @@ impl Test {
 
     fn limit_length(&mut self, max_length: u64, policy: Policy) {
         let options = QueueOptions { max_length: Some(max_length), policy, ..Default::default() };
-        let configure =
-            Configure { queue: queue(), options, options_as_sent: "{}".into(), stored: false };
+        let configure = Configure {
+            queue: queue(),
+            options,
+            options_as_sent: "{}".into(),
+            must_exist: false,
+            stored: false,
+        };
         self.apply(client(0), Command::Configure(Box::new(configure)));
     }
 

@@ -212,6 +212,7 @@ impl Shards {
             queue: self.queue(),
             options,
             options_as_sent: "{}".into(),
+            must_exist: false,
             stored: false,
         }));
         let request_id = self.command(self.home(), configure);

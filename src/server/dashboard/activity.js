@@ -1,7 +1,7 @@
 // Rates, consumers and history of queues, from a snapshot that the broker takes every few seconds.
 // Services and topics use the same tables.
 
-import { html, useState } from "./vendor/preact.js";
+import { html, useEffect, useState } from "./vendor/preact.js";
 import { get, url, usePolling, withQuery } from "./api.js";
 import { Charts, chartDuration, rateChart } from "./chart.js";
 import { Pending, duration, ifCounted } from "./components.js";
@@ -10,7 +10,7 @@ const PAGE_ROWS = 50;
 const BUSIEST_ROWS = 5;
 /** The broker returns only this many queues in each order. */
 const ROWS_MAX = 1000;
-const NO_QUEUES = "No queues yet. Push a message to create one.";
+const NO_QUEUES = "No queues yet. Declare one, or push a message.";
 const FILL_WARNING = 0.75;
 const FILL_CRITICAL = 0.9;
 
@@ -108,6 +108,10 @@ export function ActivityList({ id, search, load, field, table, empty }) {
   const [sort, setSort] = useState(sessionStorage[`sort-${id}`] ?? "rate");
   const [offset, setOffset] = useState(0);
   const { data, error } = usePolling(() => load({ sort, search, offset, limit: PAGE_ROWS }), [sort, offset]);
+  // Runs once for each result, so it goes back a page at a time until one has rows.
+  useEffect(() => {
+    if (offset && data?.[field].length === 0) setOffset(offset - PAGE_ROWS);
+  }, [data]);
   if (isLoading(data, field)) return html`<${Pending} error=${error} />`;
   function onSort(order) {
     sessionStorage[`sort-${id}`] = order;

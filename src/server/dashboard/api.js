@@ -1,6 +1,7 @@
 // Calls to the broker. The token and tenant are kept only until the tab closes.
 
 import { useEffect, useLayoutEffect, useMemo, useState } from "./vendor/preact.js";
+import { parseResponse, stringify } from "./json.js";
 
 const REFRESH_MS = 2000;
 const PAUSE_MS_MAX = 10_000;
@@ -13,23 +14,15 @@ export const url = (parts, ...values) => String.raw(parts, ...values.map(encodeU
 export const withQuery = (path, params) =>
   `${path}?${new URLSearchParams(Object.entries(params).filter(([, value]) => value))}`;
 
-/** Keeps large integers exact, in browsers that can. */
-const keepIntegers = (_, value, context) =>
-  typeof value === "number" && context && Math.abs(value) > Number.MAX_SAFE_INTEGER
-    ? JSON.rawJSON(context.source)
-    : value;
-
-export const parseJson = (text) => JSON.parse(text, keepIntegers);
-
 /** A browser removes the segments `.` and `..`, even if escaped, and would call another route. */
 function rejectDotSegments(method, path, body) {
   const name = path.split("?")[0].match(/\/(\.\.?)(\/|$)/)?.[1];
   if (!name) return;
-  const request = [method, `/api/v1/${path}`, JSON.stringify(body)].join(" ").trim();
+  const request = [method, `/api/v1/${path}`, stringify(body)].join(" ").trim();
   throw new Error(`A browser cannot put the name "${name}" in a path. Send this with curl --path-as-is: ${request}`);
 }
 
-/** A path without a leading slash is below /api/v1. Errors have the HTTP `status`, and the broker's `code` and `reason`. */
+/** A path without a leading slash is below /api/v1. Errors have the HTTP `status`, and the broker's `code`, `reason` and `field`. */
 export async function call(method, path, body, { timeoutMs = TIMEOUT_MS, tenant = sessionStorage.tenant } = {}) {
   rejectDotSegments(method, path, body);
   const { token } = sessionStorage;
@@ -41,17 +34,18 @@ export async function call(method, path, body, { timeoutMs = TIMEOUT_MS, tenant 
   const response = await fetch(path.startsWith("/") ? `.${path}` : `api/v1/${path}`, {
     method,
     headers,
-    body: JSON.stringify(body),
+    body: stringify(body),
     signal: AbortSignal.timeout(timeoutMs),
   }).catch(notResponding);
   const text = await response.text().catch(notResponding);
-  if (response.ok) return parseJson(text);
+  if (response.ok) return parseResponse(text);
   // A proxy's error page is not JSON.
   const json = await new Response(text).json().catch(() => ({}));
   throw Object.assign(new Error(json.detail ?? json.error ?? json.reason ?? `HTTP ${response.status}`), {
     status: response.status,
     code: json.code,
     reason: json.reason,
+    field: json.field,
   });
 }
 

@@ -56,6 +56,17 @@ const IgnoredTenant = () => html`<div class="banner" role="alert">
   <${SignIn} label="Change tenant" />
 </div>`;
 
+/** The failures and results of actions whose dialogs were closed while they ran. */
+function Reports() {
+  const [reports, setReports] = useState([]);
+  useEvent("action-report", (event) => setReports((earlier) => [...earlier, event.detail]));
+  return html`<div class="reports">${reports.map(
+    (text, index) => html`<div class="notice">
+      <span role="alert">${text}</span><button onClick=${() => setReports(reports.toSpliced(index, 1))}>Dismiss</button>
+    </div>`,
+  )}</div>`;
+}
+
 function App() {
   const [[section, name, tab], setLocation] = useState(parseLocation);
   const [session, setSession] = useState(0);
@@ -93,6 +104,7 @@ function App() {
       <main key=${[session, section, name].join("/")}><${(name && Item) || List} ...${{ section, name, tab, title }} /></main>
     </div>
     ${action && html`<${Dialog} ...${action} onClose=${() => setAction()} />`}
+    <${Reports} />
     <div class="toast" role="status">${toast}</div>`;
 }
 

@@ -2,6 +2,8 @@
 
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 import { emit, usePolling } from "./api.js";
+import { explain, relabel } from "./fields.js";
+import { layOut, stringify } from "./json.js";
 
 const PAGE_ROWS = 50;
 const PREVIEW_CHARS = 48;
@@ -11,7 +13,7 @@ const format = (value) => (typeof value === "number" ? value.toLocaleString() : 
 
 /** Keeps a name on one line. Text with spaces wraps between its words. */
 const cell = (value) =>
-  typeof value === "string" && !value.includes(" ")
+  typeof value === "string" && !/\s/.test(value)
     ? html`<span class="name" title=${value}>${value}</span>`
     : format(value);
 
@@ -115,6 +117,10 @@ export function Listing({ load, field, byOffset, above, ...table }) {
   const rows = field ? data?.[field] : data;
   // A bare array does not say where the next page starts.
   const next = field ? (data?.nextAfter ?? data?.nextOffset) : rows?.length === PAGE_ROWS && (cursor ?? 0) + PAGE_ROWS;
+  // Runs once for each result, so it goes back a page at a time until one has rows.
+  useEffect(() => {
+    if (cursor && rows?.length === 0 && !next) setCursors(cursors.slice(0, -1));
+  }, [data]);
   // The elements keep the order: this Preact version misplaces siblings that appear in a fragment.
   return html`<div class="stack">
     <div class="stack">${data && above?.(data)}</div>
@@ -144,14 +150,29 @@ export function useSearch(label, attributes) {
   ];
 }
 
+function download(text) {
+  const href = URL.createObjectURL(new Blob([text], { type: "application/json" }));
+  Object.assign(document.createElement("a"), { href, download: "payload.json" }).click();
+  URL.revokeObjectURL(href);
+}
+
+function ExpandedPayload({ text }) {
+  const view = layOut(text, { indent: "  ", charsMax: PAYLOAD_CHARS_MAX });
+  return html`<pre>${view.text}</pre><div>
+    <button type="button" onClick=${() => download(text)}>Download</button>
+    ${view.isCut && html` <small class="muted">Only the first ${format(PAYLOAD_CHARS_MAX)} characters are shown.</small>`}
+  </div>`;
+}
+
+/** `value` is a `JsonText` from a response, or null. */
 export function Payload({ value = null }) {
   const [open, setOpen] = useState(false);
-  const clip = (text, length) => (text.length > length ? `${text.slice(0, length)}…` : text);
-  const text = JSON.stringify(value);
-  if (text.length <= PREVIEW_CHARS) return html`<code>${text}</code>`;
+  const text = stringify(value);
+  const preview = layOut(text, { charsMax: PREVIEW_CHARS });
+  if (!preview.isCut) return html`<code>${preview.text}</code>`;
   return html`<details onToggle=${(event) => setOpen(event.target.open)}>
-    <summary><code>${clip(text, PREVIEW_CHARS)}</code></summary>
-    ${open && html`<pre>${clip(JSON.stringify(value, null, 2), PAYLOAD_CHARS_MAX)}</pre>`}
+    <summary><code>${preview.text}</code></summary>
+    ${open && html`<${ExpandedPayload} text=${text} />`}
   </details>`;
 }
 
@@ -162,11 +183,14 @@ export function Payload({ value = null }) {
  * `prepare`, if given, loads the `run` and `children` when the dialog opens. `run` also receives
  * `onProgress(done, total)` and a `signal` to stop. If its result has a `summary` or warnings, the
  * dialog stays open to show them. Otherwise it closes, and the page shows the result's `toast`.
+ *
+ * Errors and warnings use the labels and units of `fields`, and an error is shown at its `Field`.
+ * If the dialog has been closed, the page shows them until they are dismissed.
  */
 export const Action = (action) =>
   html`<button class=${action.destructive ? "bad" : null} onClick=${() => emit("action-open", action)}>${action.label}</button>`;
 
-export function Dialog({ label, confirm = label, destructive, wide, prepare, onClose, ...given }) {
+export function Dialog({ label, confirm = label, destructive, wide, prepare, fields = [], onClose, ...given }) {
   const dialog = useRef();
   const stop = useRef();
   const [{ run, children }, setContent] = useState(given);
@@ -179,6 +203,7 @@ export function Dialog({ label, confirm = label, destructive, wide, prepare, onC
   async function submit(event) {
     event.preventDefault();
     setState({ busy: true });
+    emit("field-error");
     stop.current = new AbortController();
     const onProgress = (value, max) => setState({ busy: true, progress: { value, max } });
     try {
@@ -186,18 +211,27 @@ export function Dialog({ label, confirm = label, destructive, wide, prepare, onC
         onProgress,
         signal: stop.current.signal,
       });
-      const warnings = warningsOf(result);
+      const warnings = warningsOf(result).map((warning) => relabel(warning, fields).message);
       const summary = result?.summary ?? result?.toast ?? `${label}: done`;
-      if (dialog.current && (result?.summary || warnings.length)) {
-        setState({ outcome: { summary, warnings } });
+      if (result?.summary || warnings.length) {
+        if (dialog.current?.open) setState({ outcome: { summary, warnings } });
+        else emit("action-report", [summary, ...warnings].join(" "));
         emit("action-done");
       } else {
         dialog.current?.close();
-        emit("action-done", [summary, ...warnings].join(" "));
+        emit("action-done", summary);
       }
     } catch (error) {
-      setState({ error });
+      showFailure(explain(error, fields));
     }
+  }
+  function showFailure(error) {
+    if (!dialog.current?.open) return emit("action-report", `${label} failed: ${error.message}`);
+    const control = error.field && dialog.current.querySelector(`#field-${CSS.escape(error.field)}`);
+    if (!control?.checkVisibility()) return setState({ error });
+    setState({});
+    emit("field-error", error);
+    control.focus();
   }
   const report =
     outcome &&

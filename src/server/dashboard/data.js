@@ -58,7 +58,7 @@ const source = (row) => html`<a href=${url`#/durable/${row.queue}/Dead letters`}
   <div><small class="name muted" title=${`Partition ${row.partition}`}>${row.partition}</small></div>`;
 
 const failure = (row) =>
-  html`<div class="prose">${row.errorMessage} <small class="muted">(${row.reason})</small></div>${payload(row)}`;
+  html`<div class="prose failure">${row.errorMessage} <small class="muted">(${row.reason})</small></div>${payload(row)}`;
 
 export function DeadLetters({ queue }) {
   const [filter, inputs] = useDeadLetterFilter(queue);

@@ -2,8 +2,10 @@
 //
 // A field has a `name`, a `label` and optionally a `hint`. It is a choice if it has `choices`, a
 // number if it has `units`, and otherwise text. An empty number is null, and `empty` describes it.
+// Text has `rows` if it has several lines. `apiName` is the broker's name for a field, if that is not `name`.
 
-import { html } from "./vendor/preact.js";
+import { html, useState } from "./vendor/preact.js";
+import { useEvent } from "./api.js";
 
 /** Each table maps a unit to its size in the unit that the API uses, in ascending order. */
 export const COUNT = { "": 1 };
@@ -27,12 +29,13 @@ export function formatAmount(value, units) {
 
 const range = ({ min = 0, max, units }) => `${formatAmount(min, units)} to ${formatAmount(max, units)}`;
 
-function Control({ field, value }) {
-  const { name, label, choices, units, empty, required } = field;
-  const common = { name, id: `field-${name}`, "aria-describedby": `hint-${name}` };
+function Control({ field, value, isInvalid }) {
+  const { name, label, choices, units, empty, required, rows } = field;
+  const common = { name, id: `field-${name}`, "aria-describedby": `hint-${name}`, "aria-invalid": isInvalid };
+  if (rows) return html`<textarea ...${common} rows=${rows} defaultValue=${value} />`;
   if (choices) {
     return html`<select ...${common}>
-      ${Object.entries(choices).map(([choice, text]) => html`<option value=${choice} selected=${choice === value}>${text}</option>`)}
+      ${Object.entries(choices).map(([choice, text]) => html`<option value=${choice} defaultSelected=${choice === value}>${text}</option>`)}
     </select>`;
   }
   if (!units) return html`<input ...${common} required=${required} placeholder=${empty} defaultValue=${value ?? ""} />`;
@@ -42,23 +45,63 @@ function Control({ field, value }) {
     ${
       unit &&
       html`<select name=${`${name}Unit`} aria-label=${`${label}: unit`}>
-      ${Object.keys(units).map((one) => html`<option value=${one} selected=${one === unit}>${one}</option>`)}
+      ${Object.keys(units).map((one) => html`<option value=${one} defaultSelected=${one === unit}>${one}</option>`)}
     </select>`
     }
   </div>`;
 }
 
-/** `effective` is the number in effect, which defaults and limits can make differ from `value`. */
-export function Field({ field, value, effective }) {
+/**
+ * `effective` is the number in effect, which defaults and limits can make differ from `value`.
+ * `isInherited` says that it comes from a policy.
+ */
+export function Field({ field, value, effective, isInherited }) {
   const { name, label, hint, units, max } = field;
+  const [error, setError] = useState();
+  useEvent("field-error", ({ detail }) => setError(detail?.field === name ? detail.message : undefined));
+  const shown = isInherited ? { ...field, empty: "From a policy" } : field;
   return html`<div class="field">
     <label for=${`field-${name}`}>${label}</label>
-    <${Control} field=${field} value=${value} />
-    <small id=${`hint-${name}`} class="muted">
-      ${units && effective != null && html`<b>In effect: ${formatAmount(effective, units)}. </b>`}
-      ${hint} ${max && `Range: ${range(field)}.`}
-    </small>
+    <${Control} field=${shown} value=${value} isInvalid=${Boolean(error)} />
+    <div id=${`hint-${name}`}>
+      ${error && html`<p role="alert">${error}</p>`}
+      <small class="muted block">
+        ${units && effective != null && html`<b>In effect: ${formatAmount(effective, units)}${isInherited && ", inherited from a policy"}. </b>`}
+        ${hint} ${max && `Range: ${range(field)}.`}
+      </small>
+    </div>
   </div>`;
+}
+
+/** An error that a dialog shows at the field `name`. */
+export const fieldError = (name, message) => Object.assign(new Error(message), { field: name });
+
+/** Finds the field of a path in a request, such as `options.leaseTime`. */
+const fieldAt = (path, fields) => fields.find(({ name, apiName = name }) => `.${path}`.endsWith(`.${apiName}`));
+
+/**
+ * Rewrites a message of the broker with the labels and units of `fields`. Returns it with the name
+ * of the field that it starts with, if any.
+ */
+export function relabel(text, fields) {
+  const [path] = text.match(/^[^\s:]*/);
+  const subject = fieldAt(path, fields);
+  // Quoted text is the user's, and a name without a capital may be an ordinary word.
+  const rest = text
+    .slice(subject ? path.length : 0)
+    .replace(/"[^"]*"|\b[a-z]+[A-Z]\w*|(?<= )\d+(?=$|[ ,;])/g, (word) => {
+      if (/^\d/.test(word)) return subject?.units ? formatAmount(Number(word), subject.units) : word;
+      const named = fieldAt(word, fields);
+      return named ? `"${named.label}"` : word;
+    });
+  return { field: subject?.name, message: (subject?.label ?? "") + rest };
+}
+
+/** Returns the `message` to show for an error, and the name of its `field`, if any. */
+export function explain(error, fields) {
+  if (!error.status) return error;
+  const { field, message } = relabel(error.message, fields);
+  return { field: fieldAt(error.field, fields)?.name ?? field, message };
 }
 
 /** Returns a field's value in the API's unit. Throws if it is out of range. */
@@ -69,11 +112,12 @@ export function readField(field, form) {
   const exact = form[name] * units[form[`${name}Unit`] ?? ""];
   const value = Math.round(exact);
   if (value < min || value > max) {
-    throw new Error(`${label} must be ${field.max ? `from ${range(field)}` : `at least ${min}`}.`);
+    const bound = value < min ? `at least ${formatAmount(min, units)}` : `at most ${formatAmount(max, units)}`;
+    throw fieldError(name, `${label} must be ${field.max ? `from ${range(field)}` : bound}.`);
   }
   // Allows for the rounding of decimal fractions, such as 1.1 h.
   if (Math.abs(exact - value) > 1e-4) {
-    throw new Error(`${label} must be a multiple of ${formatAmount(1, units)}.`);
+    throw fieldError(name, `${label} must be a multiple of ${formatAmount(1, units)}.`);
   }
   return value;
 }

@@ -24,12 +24,13 @@ macro_rules! assets {
 
 static ASSETS: &[Asset] = assets! {
     "text/html; charset=utf-8": "index.html";
-    "text/css": "style.css" "vendor/uplot.css";
+    "text/css": "style.css" "table.css" "vendor/uplot.css";
     "text/javascript": "activity.js" "attention.js" "chart.js" "groups.js"
         "seek.js" "unblock.js"
         "connections.js" "services.js" "topics.js"
         "app.js" "api.js" "components.js" "overview.js" "queues.js" "data.js"
         "bulk.js" "fields.js" "options.js" "policies.js" "switches.js"
+        "deletion.js" "json.js"
         "vendor/preact.js" "vendor/uplot.js";
     "text/plain; charset=utf-8": "vendor/LICENSES.txt";
     "image/svg+xml": "icon.svg";

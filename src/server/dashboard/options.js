@@ -1,9 +1,19 @@
-// The actions that configure and purge a queue. The form omits options that have no effect.
+// The actions that declare, configure and purge a queue. The form omits options that have no effect.
 
 import { html } from "./vendor/preact.js";
 import { call, get, url } from "./api.js";
 import { Action, counted, warningsOf } from "./components.js";
-import { BYTES, COUNT, Field, MILLISECONDS, SECONDS, TTL_MS_MAX, formatAmount, readField } from "./fields.js";
+import {
+  BYTES,
+  COUNT,
+  Field,
+  MILLISECONDS,
+  SECONDS,
+  TTL_MS_MAX,
+  fieldError,
+  formatAmount,
+  readField,
+} from "./fields.js";
 
 const SECONDS_MAX = TTL_MS_MAX / 1000;
 const WHEN_FULL = { reject: "Reject pushes", dropOldest: "Drop the oldest messages" };
@@ -22,7 +32,7 @@ const DURABLE_FIELDS = {
     { name: "overflow", label: "At the maximum length", choices: WHEN_FULL },
   ],
   Delivery: [
-    seconds("leaseTime", "Lease", { empty: "Default: 5 min", min: 1 }),
+    seconds("leaseTime", "Lease", { empty: "Default", min: 1 }),
     count("retryLimit", "Retries after a failure", {
       empty: "Default: 3 or 20",
       max: 1_000_000,
@@ -50,10 +60,10 @@ const DURABLE_FIELDS = {
     { ...TTL, write: (ttlMs) => ({ ttlMs, maxWaitTimeSeconds: null }) },
     seconds("retentionSeconds", "Keep consumed messages for", {
       empty: "Forever",
-      min: 1,
+      hint: "0 keeps them forever, even under a policy.",
       write: (value) => ({
-        retentionEnabled: value !== null,
-        retentionSeconds: value,
+        retentionEnabled: value === null ? null : value > 0,
+        retentionSeconds: value || null,
         completedRetentionSeconds: null,
       }),
     }),
@@ -110,8 +120,8 @@ const EPHEMERAL_FIELDS = {
     milliseconds("groupExpiresMs", "Delete a group if unused for", { empty: "Default", min: 1 }),
   ],
   Batching: [
-    milliseconds("windowMs", "Collect messages for", { empty: "Off", max: 60_000 }),
-    count("windowCount", "Or until this many are ready", { empty: "Off", max: 10_000 }),
+    milliseconds("windowMs", "Collect messages for", { apiName: "windowBuffer.ms", empty: "Off", max: 60_000 }),
+    count("windowCount", "Or until this many are ready", { apiName: "windowBuffer.count", empty: "Off", max: 10_000 }),
   ],
 };
 
@@ -119,10 +129,11 @@ const EPHEMERAL_FIELDS = {
 const expiryAction = ({ onExpired, expiredQueue }) => ({ onExpired, ...(onExpired === "forward" && { expiredQueue }) });
 
 async function loadDurable(queue) {
-  const { options, unsetOptions = [], namespace, task } = await get(url`resources/queues/${queue}?limit=1`);
+  const detail = await get(url`resources/queues/${queue}?limit=1`);
+  const { options, unsetOptions, ownOptions, policyOptions, namespace, task } = detail;
   const retentions = [options.retentionSeconds, options.completedRetentionSeconds].filter(Boolean);
   const zeroIsOff = ["maxSize", "maxDeliveries", "delayedProcessing", "windowBuffer", "minPopWaitTime"];
-  const values = {
+  const effective = {
     ...options,
     ...Object.fromEntries(zeroIsOff.map((name) => [name, options[name] || null])),
     ...Object.fromEntries(unsetOptions.map((name) => [name, null])),
@@ -133,11 +144,15 @@ async function loadDurable(queue) {
     namespace: namespace ?? "",
     task: task ?? "",
   };
-  return { values, effective: values };
+  const inherited = Object.keys(policyOptions).filter(
+    (name) =>
+      policyOptions[name] !== null && policyOptions[name] === options[name] && ownOptions[name] !== options[name],
+  );
+  return { values: { ...effective, ...ownOptions }, effective, inherited };
 }
 
-async function saveDurable(queue, options) {
-  const response = await call("POST", "configure", { queue, options });
+async function saveDurable(queue, options, { mustExist }) {
+  const response = await call("POST", "configure", { queue, options, mustExist });
   return { response, effective: response.options };
 }
 
@@ -149,21 +164,27 @@ const flattenWindow = ({ windowBuffer, ...options }) => ({
 
 async function loadEphemeral(queue) {
   const [row] = (await get(url`ephemeral/queues?limit=1&prefix=${queue}`)).queues;
-  if (row?.queue !== queue) throw new Error("The queue does not exist, or was removed while idle.");
+  if (row?.queue !== queue) {
+    throw Object.assign(new Error("The queue does not exist, or was removed while idle."), { status: 404 });
+  }
   return {
     // Saving the effective options would copy defaults and policies into the queue.
     values: flattenWindow(row.declaredOptions ?? { policy: row.options.policy }),
     effective: flattenWindow(row.options),
-    note: !row.declaredOptions && "Saving declares this queue, so it is no longer removed automatically while idle.",
+    isImplicit: !row.declaredOptions,
   };
 }
 
 /** The route replaces all options, so the changes are applied to the latest declaration. */
-async function saveEphemeral(queue, changes) {
-  const { values } = await loadEphemeral(queue);
+async function saveEphemeral(queue, changes, { mustExist }) {
+  const { values } = mustExist ? await loadEphemeral(queue) : {};
   const { windowMs, windowCount, ...options } = { ...values, ...changes };
   const windowBuffer = { ms: windowMs, count: windowCount };
-  const response = await call("POST", "ephemeral/configure", { queue, options: { ...options, windowBuffer } });
+  const response = await call("POST", "ephemeral/configure", {
+    queue,
+    options: { ...options, windowBuffer },
+    mustExist,
+  });
   return { response, effective: response.effective };
 }
 
@@ -191,32 +212,74 @@ const overridden = (changes, effective) =>
         `${label}: a policy or the broker limits this to ${formatAmount(effective[name], units)}.`,
     );
 
-async function optionsForm(section, queue) {
-  const { groups, load, save } = CLASSES[section];
-  const { values: before, effective, note } = await load(queue);
-  const fields = Object.values(groups).flat();
-  async function run(form) {
-    const values = Object.fromEntries(fields.map((field) => [field.name, readField(field, form)]));
-    const changes = {};
-    for (const { name, write } of fields) {
-      if (values[name] === (before[name] ?? null)) continue;
-      Object.assign(changes, write ? write(values[name], values) : { [name]: values[name] });
-    }
-    if (!Object.keys(changes).length) return { toast: "Nothing was changed" };
-    const saved = await save(queue, changes);
-    return { warnings: [...warningsOf(saved.response), ...overridden(changes, saved.effective)] };
+export const optionFields = (section) => Object.values(CLASSES[section].groups).flat();
+
+/** Returns the options for the fields of `form` that differ from `before`. */
+function readChanges(section, form, before) {
+  const fields = optionFields(section);
+  const values = Object.fromEntries(fields.map((field) => [field.name, readField(field, form)]));
+  const changes = {};
+  for (const { name, write } of fields) {
+    if (values[name] === (before[name] ?? null)) continue;
+    Object.assign(changes, write ? write(values[name], values) : { [name]: values[name] });
   }
-  const children = html`<p class="muted">The options of <b>${queue}</b>. Only the fields that you change are saved. ${note}</p>
-    ${Object.entries(groups).map(
-      ([legend, members]) => html`<fieldset><legend>${legend}</legend>
-      ${members.map((field) => html`<${Field} field=${field} value=${before[field.name]} effective=${effective[field.name]} />`)}
+  return changes;
+}
+
+async function saveChanges(section, queue, changes, condition) {
+  const saved = await CLASSES[section].save(queue, changes, condition);
+  return { warnings: [...warningsOf(saved.response), ...overridden(changes, saved.effective)] };
+}
+
+const fieldsets = (section, { values, effective = {}, inherited = [] }) =>
+  Object.entries(CLASSES[section].groups).map(
+    ([legend, members]) => html`<fieldset><legend>${legend}</legend>
+      ${members.map((field) => html`<${Field} field=${field} value=${values[field.name]} effective=${effective[field.name]} isInherited=${inherited.includes(field.name)} />`)}
     </fieldset>`,
-    )}`;
+  );
+
+async function optionsForm(section, queue) {
+  const current = await CLASSES[section].load(queue);
+  async function save(form) {
+    const changes = readChanges(section, form, current.values);
+    if (Object.keys(changes).length || current.isImplicit)
+      return saveChanges(section, queue, changes, { mustExist: true });
+    // Fails if the queue has been deleted.
+    await CLASSES[section].load(queue);
+    return { toast: "Nothing was changed" };
+  }
+  const deleted = new Error("The queue no longer exists, so nothing was saved. To create it again, declare it.");
+  const run = (form) => save(form).catch((error) => Promise.reject(error.status === 404 ? deleted : error));
+  const note = current.isImplicit && "Saving declares this queue, so it is no longer removed automatically while idle.";
+  const children = html`<p class="muted">The options of <b>${queue}</b>. Only the fields that you change are saved. ${note}</p>
+    ${fieldsets(section, current)}`;
   return { run, children };
 }
 
 export const Configure = ({ section, queue }) =>
-  html`<${Action} label="Configure" confirm="Save" wide prepare=${() => optionsForm(section, queue)} />`;
+  html`<${Action} label="Configure" confirm="Save" wide fields=${optionFields(section)} prepare=${() => optionsForm(section, queue)} />`;
+
+const QUEUE_NAME = { name: "queue", label: "Queue", required: true };
+
+/** The value of a field that the user has not touched. */
+const blank = ({ choices, units }) => (choices ? Object.keys(choices)[0] : units ? null : "");
+
+export function Declare({ section }) {
+  const fields = optionFields(section);
+  const values = Object.fromEntries(fields.map((field) => [field.name, blank(field)]));
+  async function run({ queue, ...form }) {
+    const changes = readChanges(section, form, values);
+    // The route would silently change a queue of the same name. It reports other errors itself.
+    const existing = await CLASSES[section].load(queue).catch(() => null);
+    if (existing) throw fieldError("queue", `The queue ${queue} already exists. Configure it, or choose another name.`);
+    const result = await saveChanges(section, queue, changes, { mustExist: false });
+    location.hash = url`#/${section}/${queue}`;
+    return result;
+  }
+  return html`<${Action} label="Declare queue" wide fields=${[QUEUE_NAME, ...fields]} run=${run}>
+    <${Field} field=${QUEUE_NAME} />${fieldsets(section, { values })}
+  <//>`;
+}
 
 export const Purge = ({ section, queue }) => html`<${Action} label="Purge" destructive
   run=${async () => ({ toast: `Purged ${counted(await CLASSES[section].purge(queue), "message")}` })}>

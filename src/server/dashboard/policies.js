@@ -3,7 +3,7 @@
 import { html } from "./vendor/preact.js";
 import { call, get, url, usePolling } from "./api.js";
 import { Action, Header, Pending, Table } from "./components.js";
-import { COUNT, Field, MILLISECONDS, SECONDS, TTL_MS_MAX, formatAmount, readField } from "./fields.js";
+import { COUNT, Field, MILLISECONDS, SECONDS, TTL_MS_MAX, fieldError, formatAmount, readField } from "./fields.js";
 
 const CLASSES = { all: "All queues", ephemeral: "Ephemeral queues", durable: "Durable queues" };
 const NAME = { name: "name", label: "Name", required: true };
@@ -48,7 +48,7 @@ function save(name, form) {
 async function create(form) {
   const { policies } = await get("policies");
   if (policies.some(({ name }) => name === form.name)) {
-    throw new Error(`The policy ${form.name} already exists. Edit it, or choose another name.`);
+    throw fieldError("name", `The policy ${form.name} already exists. Edit it, or choose another name.`);
   }
   return save(form.name, form);
 }
@@ -58,7 +58,7 @@ const Fields = ({ values }) => html`
   <p class="warning">The options apply at once to existing queues and their stored messages.</p>`;
 
 const actions = (policy) => html`
-  <${Action} label="Edit" confirm="Save" run=${(form) => save(policy.name, form)}>
+  <${Action} label="Edit" confirm="Save" fields=${FIELDS} run=${(form) => save(policy.name, form)}>
     <p>The policy <b>${policy.name}</b></p>
     <${Fields} values=${{ ...policy, ...policy.definition }} />
   <//>
@@ -90,7 +90,7 @@ const COLUMNS = {
 export function Policies({ title }) {
   const { data, error } = usePolling(() => get("policies"));
   return html`<${Header} title=${title}>
-      <${Action} label="Create policy" run=${create}><${Field} field=${NAME} /><${Fields} values=${{}} /><//>
+      <${Action} label="Create policy" fields=${[NAME, ...FIELDS]} run=${create}><${Field} field=${NAME} /><${Fields} values=${{}} /><//>
     <//>
     <p class="muted">A policy sets options on the queues whose names match. Only the match with the highest priority applies. A queue's own TTL or expiry applies if it is lower, and its other options always do.</p>
     ${data ? html`<${Table} rows=${data.policies} columns=${COLUMNS} actions=${actions} empty="No policies." />` : html`<${Pending} error=${error} />`}`;

@@ -2,7 +2,7 @@
 
 import { html } from "./vendor/preact.js";
 import { History, QueueList, activityStats, loadActivity } from "./activity.js";
-import { call, get, parseJson, url, usePolling, withQuery } from "./api.js";
+import { call, get, url, usePolling, withQuery } from "./api.js";
 import {
   Action,
   Header,
@@ -15,10 +15,14 @@ import {
   ifCounted,
   time,
   useSearch,
+  warningsOf,
 } from "./components.js";
 import { DeadLetters, Messages, Timers } from "./data.js";
+import { DeleteQueue } from "./deletion.js";
+import { Field, fieldError } from "./fields.js";
 import { Groups } from "./groups.js";
-import { Configure, Purge } from "./options.js";
+import { JsonText } from "./json.js";
+import { Configure, Declare, Purge, optionFields } from "./options.js";
 
 const countColumns = (field) => ({
   Pending: (row) => row[field].pending,
@@ -45,7 +49,6 @@ const CLASSES = {
       };
     },
     push: (item) => call("POST", "push", { items: [item] }),
-    remove: (queue) => call("DELETE", url`resources/queues/${queue}`),
     tabs: {
       History,
       Partitions: ({ queue }) => html`<${Listing} field="partitions"
@@ -68,7 +71,6 @@ const CLASSES = {
       return { Pending: row.depth, Bytes: row.bytes, ...Object.fromEntries(drops) };
     },
     push: ({ payload, ...target }) => call("POST", "ephemeral/push", { ...target, messages: [{ payload }] }),
-    remove: (queue) => call("DELETE", url`ephemeral/queue/${queue}`),
     tabs: {
       History,
       Partitions: ({ queue }) =>
@@ -89,25 +91,46 @@ const CLASSES = {
   },
 };
 
-/** From a list, it opens the queue's page, because the list shows a new queue only after the next snapshot. */
-const Push = ({ section, queue }) => html`<${Action} label="Push message" run=${async (form) => {
-  const response = await CLASSES[section].push({ ...form, payload: parseJson(form.payload) });
-  if (!queue) location.hash = url`#/${section}/${form.queue}`;
-  return response;
-}}>
-  <label>Queue<input name="queue" required defaultValue=${queue} /></label>
-  <label>Partition<input name="partition" required defaultValue="Default" /></label>
-  <label>Payload (JSON)<textarea name="payload" rows="5">${'{"test": true}'}</textarea></label>
-<//>`;
+const PUSH_FIELDS = [
+  { name: "queue", label: "Queue", required: true },
+  { name: "partition", label: "Partition", required: true },
+  { name: "payload", label: "Payload (JSON)", rows: 5 },
+];
+
+const SPOOLED =
+  "The message is spooled on the broker's disk, and is not in the queue yet. It will be added once the database is available and pushes are not paused.";
+
+function readPayload(text) {
+  try {
+    JSON.parse(text);
+  } catch (error) {
+    throw fieldError("payload", `The payload is not valid JSON: ${error.message}`);
+  }
+  return new JsonText(text);
+}
+
+function Push({ section, queue }) {
+  async function run(form) {
+    const response = await CLASSES[section].push({ ...form, payload: readPayload(form.payload) });
+    if (response[0]?.status === "buffered") return { summary: SPOOLED, warnings: warningsOf(response) };
+    // A list shows a new queue only after the next snapshot.
+    if (!queue) location.hash = url`#/${section}/${form.queue}`;
+    return response;
+  }
+  const values = { queue, partition: "Default", payload: '{"test": true}' };
+  return html`<${Action} label="Push message" fields=${[...PUSH_FIELDS, ...optionFields(section)]} run=${run}>
+    ${PUSH_FIELDS.map((field) => html`<${Field} field=${field} value=${values[field.name]} />`)}
+  <//>`;
+}
 
 export function Queues({ section }) {
   const [text, search] = useSearch("Search by name");
-  return html`<${Header} title=${CLASSES[section].title}>${search}<${Push} section=${section} /><//>
+  return html`<${Header} title=${CLASSES[section].title}>${search}<${Declare} section=${section} /><${Push} section=${section} /><//>
     <${QueueList} key=${text} section=${section} search=${text} />`;
 }
 
 export function Queue({ section, name, tab = "History" }) {
-  const { load, remove, tabs } = CLASSES[section];
+  const { load, tabs } = CLASSES[section];
   const { data, error } = usePolling(() => load(name));
   const activity = usePolling(() => loadActivity(section, name));
   if (!data) return html`<${Header} title=${name} /><${Pending} error=${error} />`;
@@ -117,9 +140,7 @@ export function Queue({ section, name, tab = "History" }) {
       <${Push} section=${section} queue=${name} />
       <${Configure} section=${section} queue=${name} />
       <${Purge} section=${section} queue=${name} />
-      <${Action} label="Delete queue" destructive run=${() => remove(name).then(() => (location.hash = `#/${section}`))}>
-        <p>The queue <b>${name}</b> will be deleted with all its messages and groups.</p>
-      <//>
+      <${DeleteQueue} section=${section} queue=${name} />
     <//>
     <${Stats} values=${{ ...counts, ...activityStats(activity.data) }} />
     ${lastError && html`<dl class="card fields"><dt>Last error, ${ago(lastError.timestamp)}</dt><dd class="bad">${lastError.message}</dd></dl>`}

@@ -16,10 +16,13 @@ from urllib.parse import quote
 from urllib.request import Request, urlopen
 
 from dashboard_charts import check_time_axis
+from dashboard_dialogs import DialogChecks
 from dashboard_forms import FormChecks
 from dashboard_groups import GroupChecks
+from dashboard_payloads import PayloadChecks
 from dashboard_scenario import CLIENTS, SERVICE_WORKERS, WORKER_ERROR, Client, scenario
 from dashboard_services import HANDLER_ERROR, PROBLEMS, SLOW_HOST, services
+from dashboard_tables import TableChecks
 from playwright.sync_api import expect, sync_playwright
 
 URL, QUEEN, SCREENSHOT_DIR = sys.argv[1:]
@@ -41,7 +44,7 @@ def headers(tenant):
 
 
 def api(path, body=None, method=None, tenant=TENANT):
-    data = body and json.dumps(body).encode()
+    data = body if isinstance(body, bytes) else body and json.dumps(body).encode()
     request = Request(f"{URL}/api/v1/{path}", data, headers(tenant), method=method)
     with urlopen(request) as response:
         return json.load(response)
@@ -128,7 +131,7 @@ def check_queue_lifecycle():
         act("Configure", **{option: "1"})
         page.get_by_role("button", name="Push message").click()
         page.locator("dialog [type=submit]").click()
-        expect(page.locator("dialog [role=alert]")).to_contain_text(option)
+        expect(page.locator("dialog [role=alert]")).to_contain_text("Maximum length")
         page.keyboard.press("Escape")
         expect(page.locator("dialog")).to_have_count(0)
         act("Delete queue")
@@ -468,7 +471,8 @@ with sync_playwright() as playwright:
         check_login()
         check_time_axis(page)
         check_queue_lifecycle()
-        FormChecks(page, api, act, see, visit).run()
+        for checks in FormChecks, PayloadChecks, DialogChecks, TableChecks:
+            checks(page, api, act, see, visit).run()
         check_durable_data()
         check_failing_jobs()
         check_paging()

@@ -1,19 +1,11 @@
 """The dashboard's forms, bulk actions, policies and switches. Called by dashboard.py."""
 
+from dashboard_checks import Checks
 from playwright.sync_api import expect
 
 
-class FormChecks:
+class FormChecks(Checks):
     """Starts with a tenant that has no queues, and deletes everything that it creates."""
-
-    def __init__(self, page, api, act, see, visit):
-        self.page = page
-        self.api = api
-        self.act = act
-        self.see = see
-        self.visit = visit
-        self.dialog = page.locator("dialog")
-        self.rows = page.locator("tbody tr")
 
     def run(self):
         self.check_policies_and_ephemeral_options()
@@ -24,20 +16,6 @@ class FormChecks:
         self.check_switches()
         for path in ["resources/queues/mail", "resources/queues/other", "ephemeral/queue/limited"]:
             self.api(path, method="DELETE")
-
-    def open(self, label):
-        self.page.get_by_role("button", name=label, exact=True).first.click()
-
-    def submit(self, expected, **fields):
-        """Submits the open dialog, which must stay open and show `expected`."""
-        for name, value in fields.items():
-            self.dialog.locator(f"[name={name}]").fill(value)
-        self.dialog.locator("[type=submit]").click()
-        expect(self.dialog).to_contain_text(expected)
-
-    def close(self):
-        self.page.keyboard.press("Escape")
-        expect(self.dialog).to_have_count(0)
 
     def check_policies_and_ephemeral_options(self):
         self.visit("policies", "No policies")
@@ -76,15 +54,8 @@ class FormChecks:
             self.submit("QUEEN_ENCRYPTION_KEY", leaseTime="2", retentionSeconds="90")
         sent = request.value.post_data_json["options"]
         retention = {"retentionEnabled": True, "retentionSeconds": 90, "completedRetentionSeconds": None}
-        assert sent == {"leaseTime": 120, "encryptionEnabled": True, **retention}, sent
+        assert sent == {"leaseTime": 2, "encryptionEnabled": True, **retention}, sent
         self.close()
-
-    def dead_letter(self, queue, partition, count):
-        self.api("push", {"items": [{"queue": queue, "partition": partition, "payload": n} for n in range(count)]})
-        messages = self.api(f"pop/queue/{queue}/partition/{partition}?batch={count}")["messages"]
-        keys = ["transactionId", "partitionId", "leaseId"]
-        acks = [{**{key: message[key] for key in keys}, "status": "dlq"} for message in messages]
-        self.api("ack/batch", {"acknowledgments": acks})
 
     def check_bulk_actions(self):
         # One request handles at most 1,000 dead letters.

@@ -125,6 +125,8 @@ class DialogChecks(Checks):
         self.visit("policies", "Create policy")
         self.open("Create policy")
         self.see_error("pattern", "Pattern", name="broken", pattern="(")
+        self.dialog.locator("[name=class]").select_option("ephemeral")
+        self.see_error("leaseTime", "Lease does not apply to ephemeral queues", pattern="^broken$", leaseTime="5")
         self.close()
 
     def check_warnings_have_labels_and_units(self):

@@ -41,6 +41,11 @@ function save(name, form) {
     ...limits
   } = Object.fromEntries(FIELDS.map((field) => [field.name, readField(field, form)]));
   const definition = Object.fromEntries(Object.entries(limits).filter(([, value]) => value !== null));
+  const misplaced = queueClass === "ephemeral" && DURABLE_DEFAULTS.find(({ name }) => name in definition);
+  if (misplaced) {
+    const remedy = 'Clear it, or change "Applies to".';
+    throw fieldError(misplaced.name, `${misplaced.label} does not apply to ephemeral queues. ${remedy}`);
+  }
   return call("PUT", url`policies/${name}`, { pattern, class: queueClass, priority: priority ?? 0, definition });
 }
 

@@ -1,4 +1,4 @@
-// The errors of the library. See "Errors" in docs/reference/calls.md.
+// The errors of the library. See "Errors" in docs/reference/libraries.md.
 
 import { brand } from "./brands.js";
 

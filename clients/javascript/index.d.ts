@@ -314,7 +314,7 @@ export interface EphemeralQueues {
   work<T = unknown>(queue: string, handler: (job: EphemeralJob<T>) => unknown, options: WorkOptions): Promise<Worker>;
 }
 
-/** See "Errors" in docs/reference/calls.md and docs/reference/http-api.md. A newer broker may have further codes. */
+/** See "Errors" in docs/reference/libraries.md and docs/reference/http-api.md. A newer broker may have further codes. */
 export type ErrorCode =
   // Of the library.
   | "cancelled"

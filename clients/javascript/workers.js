@@ -1,4 +1,4 @@
-// Runs a handler for each job of a queue. docs/reference/jobs.md has the rules.
+// Runs a handler for each job of a queue. docs/reference/libraries.md#workers has the rules.
 // A *failure* is the fields of a negative ack.
 
 import { SharedAcks, ephemeralAck } from "./acks.js";

@@ -1,7 +1,7 @@
 //! The intervals and timeouts of the cluster, and the order that they must keep.
 //!
 //! Most are tuned against each other, so the assertions fail the build if a change to one breaks
-//! another. docs/operations/clustering.md states the times that result from them.
+//! another. docs/internals/lifecycle.md states the times that result from them.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The TTL arithmetic of both storage classes (see docs/guides/ttl.md).
+//! The TTL arithmetic of both storage classes (see docs/reference/queues.md#ttl).
 
 /// Deadlines are rounded down to a multiple of this.
 pub const DEADLINE_RESOLUTION_MS: u64 = 100;

@@ -1,4 +1,4 @@
-"""The codes of QueenError. See "Errors" in docs/reference/calls.md and docs/reference/http-api.md."""
+"""The codes of QueenError. See "Errors" in docs/reference/libraries.md and docs/reference/http-api.md."""
 
 from typing import Literal
 

@@ -1,7 +1,7 @@
 //! `queen reply --http`: a worker that forwards each call to an HTTP server, its *target*.
 //!
 //! `request` and `response` translate a call and its reply, and `target` owns the connections.
-//! docs/guides/http-bridge.md describes the behaviour.
+//! docs/reference/libraries.md#http-bridge describes the behaviour.
 
 mod connection;
 mod request;

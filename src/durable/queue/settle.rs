@@ -1,4 +1,4 @@
-//! The ack rules, as pure functions on a cursor (see `docs/guides/durable-queues.md`).
+//! The ack rules, as pure functions on a cursor (see `docs/reference/queues.md#acks-and-failures`).
 //!
 //! A cursor is a consumer group's position in a partition. Messages before it are *settled*: the
 //! group does not receive them again. The position is a single offset, so acks are cumulative:

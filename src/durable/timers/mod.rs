@@ -1,4 +1,4 @@
-//! Timers: messages that are appended later unless they are cancelled. See `docs/guides/timers.md`.
+//! Timers: messages that are appended later unless they are cancelled. See `docs/guides/transactions.md#timers`.
 
 pub mod api;
 mod fire;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::{ExpiryCutoff, OnExpired, QueueTtl};
 use queen_types::{DurableDefaults, PolicyDefinition, lower_limit};
 
-/// The effective options of a durable queue (see `docs/guides/durable-queues.md`).
+/// The effective options of a durable queue (see `docs/reference/queues.md`).
 ///
 /// The serde form is stored in the database, so fields may be added but never renamed or
 /// reinterpreted. Each field's comment gives its name in the HTTP API.

@@ -1,4 +1,4 @@
-//! Deadlines of durable messages, and the actions on expiry. `docs/guides/ttl.md` has the rules.
+//! Deadlines of durable messages, and the actions on expiry. `docs/reference/queues.md#ttl` has the rules.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -36,7 +36,7 @@ impl RegistryConfig {
         ttl_ms.map(|ms| ms.min(self.max_ttl_ms.unwrap_or(limits::TTL_MS_MAX)))
     }
 
-    /// Fills in defaults and clamps the options to their limits. See `docs/reference/ephemeral-queues.md`.
+    /// Fills in defaults and clamps the options to their limits. See `docs/reference/queues.md#ephemeral-options`.
     pub fn effective(&self, requested: &QueueOptions) -> EffectiveOptions {
         let clamp = |requested: Option<u64>, default: u64, ceiling: u64| match requested {
             None | Some(0) => default,

@@ -12,7 +12,7 @@ pub struct Declaration {
     pub options: String,
 }
 
-/// Per-tenant access and quotas, set by the operator. See `docs/guides/ephemeral-queues.md`.
+/// Per-tenant access and quotas, set by the operator. See `docs/operations/security.md#grants`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
     /// Whether the tenant may use ephemeral queues.

@@ -1,4 +1,4 @@
-//! The JSON form of calls and replies, for HTTP clients. docs/reference/calls.md specifies it.
+//! The JSON form of calls and replies, for HTTP clients. docs/reference/http-api.md#calls specifies it.
 //!
 //! Sessions pass bodies on without reading them, so everything here checks a body before it embeds
 //! that in JSON.

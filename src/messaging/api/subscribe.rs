@@ -1,5 +1,5 @@
 //! `GET /api/v1/ephemeral/subscribe`: a topic as Server-Sent Events (HTML Standard, section 9.2).
-//! docs/reference/topics.md specifies them.
+//! docs/reference/http-api.md#server-sent-events specifies them.
 
 use std::sync::Arc;
 

@@ -382,7 +382,7 @@ fn thousands_of_waiting_connections_stay_within_the_memory_bound() {
             std::mem::replace(&mut last, rig.sample(FRAMES_SENT)) == last
         });
         let growth = (rig.broker.resident_bytes() as usize).saturating_sub(before);
-        // See "Worst case" in docs/operations/security.md.
+        // See "Worst case" in docs/internals/limits.md.
         let client_bytes = CONNECTION_BYTES + if rig.has_tls { 64 << 10 } else { 0 };
         assert!(growth < CLIENTS * client_bytes + BUDGET_BYTES, "grew by {growth} bytes");
         assert!(rig.sample(CONNECTION_BUFFERS) <= BUDGET_BYTES);

@@ -1,4 +1,4 @@
-"""The guarantees of workers, which docs/reference/jobs.md lists."""
+"""The guarantees of workers, which docs/reference/libraries.md#workers lists."""
 
 import os
 import time

@@ -1,4 +1,4 @@
-//! Scenarios for the numbered delivery rules of `docs/reference/ephemeral-queues.md`.
+//! Scenarios for the numbered delivery rules of `docs/internals/queues.md`.
 //!
 //! `presence` has more for rules 11 and 15, and `expiry` for rule 10. Subscribers (rule 3) are in the
 //! unit tests of `queen_ephemeral::shard::cleanup`.

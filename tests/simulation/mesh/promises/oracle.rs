@@ -1,4 +1,4 @@
-//! Judges what happens to one queue by the delivery rules of `docs/reference/ephemeral-queues.md`.
+//! Judges what happens to one queue by the delivery rules of `docs/internals/queues.md`.
 //!
 //! The oracle predicts no loss. It keeps a reference to each payload, sees when the broker frees one,
 //! and requires a rule that allows it. Unlike `depth`, that does not wake dormant cursors.

@@ -51,10 +51,8 @@ fn evaluate(words: &mut std::str::SplitWhitespace<'_>) -> u64 {
 
 #[test]
 fn documented_worst_case_follows_from_the_defaults() {
-    let page = fs::read_to_string(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/internals/limits.md"
-    ));
+    let page =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/limits.md"));
     let page = page.unwrap();
     let (_, section) = page.split_once("### Worst case").unwrap();
     let rows = section.lines().skip_while(|line| !line.starts_with("|--")).skip(1);

@@ -9,8 +9,8 @@ const letters = (count) => counted(count, "dead letter");
 export const REPLAY = {
   verb: "Replay",
   past: "Replayed",
-  effect: "Every group of their queues will receive the messages again.",
-  rowNote: "A message that is selected for several groups is replayed once for each.",
+  effect: "Each message is delivered again to the group in which it failed.",
+  rowNote: "A dead letter without an existing group reaches every group of its queue.",
   one: (row) => call("POST", url`dlq/${row.id}/replay`, {}),
   async matching(filter) {
     const body = Object.fromEntries(Object.entries(filter).filter(([, value]) => value));

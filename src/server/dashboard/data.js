@@ -48,7 +48,7 @@ function useDeadLetterFilter(fixedQueue) {
 
 const deadLetterActions = (row) => html`
   <${Action} label="Replay" run=${() => REPLAY.one(row)}>
-    <p>Every group of <b>${row.queue}</b> will receive this message again.</p>
+    <p>${REPLAY.effect}</p><p class="muted">${REPLAY.rowNote}</p>
   <//>
   <${Action} label="Delete" destructive run=${() => DELETE.one(row)}>
     <p>The dead letters of <b>${row.transactionId}</b> will be deleted for all groups.</p>

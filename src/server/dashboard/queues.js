@@ -43,6 +43,7 @@ const CLASSES = {
       const counts = Object.entries(countColumns("totals")).map(([name, read]) => [name, ifCounted(row, read(row))]);
       return {
         ...Object.fromEntries(counts),
+        ...(row.totals.purged > 0 && { "Purged but stored": row.totals.purged }),
         Bytes: ifCounted(row, row.retainedBytes),
         ...(row.statsAge !== undefined && { "Age of counts (s)": row.statsAge }),
         lastError: row.lastError,

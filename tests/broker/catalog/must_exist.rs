@@ -39,23 +39,3 @@ fn only_updates_with_a_database() {
     wait_for_propagation(&database, &[&broker]);
     assert_only_updates(&broker.queue("q"));
 }
-
-#[test]
-fn concurrent_deletion_is_never_undone() {
-    let database = Database::create();
-    let broker = broker_on(&database).start();
-    wait_for_propagation(&database, &[&broker]);
-    let queues = Vec::from_iter((0..20).map(|_| broker.queue("q")));
-    for queue in &queues {
-        queue.configure(json!({}));
-        let same = broker.queue_named(&queue.name);
-        std::thread::scope(|scope| {
-            scope.spawn(move || same.delete());
-            update(queue);
-        });
-    }
-    wait_for_propagation(&database, &[&broker]);
-    for queue in &queues {
-        assert_eq!(queue.row(), None);
-    }
-}

@@ -178,8 +178,13 @@ impl Blocker {
                 None => "no stuck or failed message blocks".to_owned(),
             };
             let place = args.partition.as_ref().map(|name| format!(" in partition {name}"));
+            let remedy = if accepts_healthy {
+                ""
+            } else {
+                ", and name a running one with --partition and --offset"
+            };
             CliError::NotFound(format!(
-                "{subject} {label}{}, so nothing was changed; see `queen group show`",
+                "{subject} {label}{}, so nothing was changed; see `queen group show`{remedy}",
                 place.unwrap_or_default()
             ))
         })

@@ -78,7 +78,7 @@ fn blocking_message_is_retried_and_skipped() {
     shell.run(&[
         ("group skip q", 2, "--yes"),
         ("group skip q -y", 0, "Moved message 0 of partition a to the dead letters."),
-        ("group skip q -y", 3, "nothing was changed"),
+        ("group skip q -y", 3, "name a running one with --partition and --offset"),
         ("dlq list q", 0, "skipped by an operator: boom"),
     ]);
     settle("a", "completed");

@@ -1,9 +1,11 @@
 """A FastAPI gateway to two services. Run it with `uvicorn gateway:app`."""
 
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 
 from fastapi import FastAPI, Request, Response
+from fastapi.responses import JSONResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from queen_rpc import Client, QueenError
 
@@ -12,7 +14,7 @@ client = Client()
 
 
 @asynccontextmanager
-async def lifespan(app):
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     async with client:
         yield
 
@@ -21,29 +23,29 @@ app = FastAPI(lifespan=lifespan)
 
 
 @app.exception_handler(QueenError)
-async def report(request, error):
+async def report(request: Request, error: QueenError) -> Response:
     return Response(error.code, STATUSES.get(error.code, 502))
 
 
-async def disconnected(request):
+async def disconnected(request: Request) -> None:
     while (await request.receive())["type"] != "http.disconnect":
         pass
 
 
 @app.get("/answer")
-async def answer(question: str, request: Request):
+async def answer(question: str, request: Request) -> Response:
     call = asyncio.ensure_future(client.request("answers", question, timeout=60))
     left = asyncio.create_task(disconnected(request))
     try:
         await asyncio.wait([call, left], return_when=asyncio.FIRST_COMPLETED)
-        return call.result() if call.done() else Response(status_code=499)
+        return JSONResponse(call.result()) if call.done() else Response(status_code=499)
     finally:
         call.cancel()
         left.cancel()
 
 
 @app.get("/spell", response_class=EventSourceResponse)
-async def spell(word: str):
+async def spell(word: str) -> AsyncIterator[ServerSentEvent]:
     try:
         async with aclosing(client.request_stream("spelling", word)) as letters:
             async for letter in letters:

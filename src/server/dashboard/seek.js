@@ -27,7 +27,8 @@ function usePreview(path, target) {
   useEffect(() => {
     if (!query) return;
     let isCurrent = true;
-    get(`${path}/seek-preview?${query}`)
+    const counts = /** @type {Promise<{repeated: number, skipped: number}>} */ (get(`${path}/seek-preview?${query}`));
+    counts
       .then(
         ({ repeated, skipped }) =>
           `This would repeat ${counted(repeated, "message")} and skip ${counted(skipped, "message")}.`,

@@ -22,7 +22,8 @@ export function Skip({ queueName, name, blocking }) {
   const { partitionId, offset, lastError } = blocking;
   async function run() {
     const path = url`consumer-groups/${name}/queues/${queueName}/skip`;
-    const { stillLeased } = await call("POST", path, { partitionId, offset, error: lastError });
+    const response = await call("POST", path, { partitionId, offset, error: lastError });
+    const { stillLeased } = /** @type {{stillLeased: number}} */ (response);
     const held = ` Its worker still holds ${counted(stillLeased, "later message")}. If it hangs, use "Retry now".`;
     return { toast: `The message is now a dead letter.${stillLeased ? held : ""}` };
   }

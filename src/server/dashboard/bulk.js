@@ -24,8 +24,8 @@ export const DELETE = {
   past: "Deleted",
   destructive: true,
   effect: "This cannot be undone.",
-  rowNote: "Other groups' dead letters of the same messages are deleted too.",
-  one: (row) => call("DELETE", url`messages/${row.partitionId}/${row.transactionId}`),
+  rowNote: "Other groups keep their dead letters of the same messages.",
+  one: (row) => call("DELETE", url`messages/${row.partitionId}/${row.transactionId}?id=${row.id}`),
   async matching(filter) {
     const { deleted, more } = await call("DELETE", withQuery("dlq", filter));
     return { count: deleted, more };

@@ -51,7 +51,7 @@ const deadLetterActions = (row) => html`
     <p>${REPLAY.effect}</p><p class="muted">${REPLAY.rowNote}</p>
   <//>
   <${Action} label="Delete" destructive run=${() => DELETE.one(row)}>
-    <p>The dead letters of <b>${row.transactionId}</b> will be deleted for all groups.</p>
+    <p>This dead letter of <b>${row.transactionId}</b> will be deleted. ${DELETE.effect}</p>
   <//>`;
 
 const source = (row) => html`<a href=${url`#/durable/${row.queue}/Dead letters`} title=${row.queue}>${row.queue}</a>

@@ -1,7 +1,7 @@
 //! Routes that permanently delete dead letters (copies of failed or expired messages).
 
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::filter;
 use crate::admin::{AdminContext, AdminOp, Scope, Target};
@@ -49,16 +49,25 @@ impl AdminOp for Purge {
     }
 }
 
-/// `DELETE /api/v1/messages/{partitionId}/{transactionId}`: deletes all dead letters of a message,
+/// `DELETE /api/v1/messages/{partitionId}/{transactionId}`: deletes the dead letters of a message,
 /// or responds with 404 if it has none. The message's partition is not modified.
 pub fn delete_message(request: &Request<'_>) -> Result<Command, ApiError> {
-    request.reject_query()?;
+    let DeleteMessageParams { id } = request.query()?;
     let address = validate::message_address(request)?;
-    Ok(Command::admin(DeleteMessage(address)))
+    Ok(Command::admin(DeleteMessage { address, id }))
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct DeleteMessageParams {
+    /// Deletes only this dead letter, instead of those of all groups.
+    id: Option<i64>,
 }
 
 #[derive(Debug)]
-struct DeleteMessage(MessageAddress);
+struct DeleteMessage {
+    address: MessageAddress,
+    id: Option<i64>,
+}
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -75,14 +84,19 @@ impl AdminOp for DeleteMessage {
     }
 
     fn permissions(&self) -> Vec<(Action, Target<'_>)> {
-        vec![(Action::Manage, Target::Partition(self.0.partition_id))]
+        vec![(Action::Manage, Target::Partition(self.address.partition_id))]
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {
-        let DeleteMessage(address) = self;
+        let DeleteMessage { address, id } = self;
         let deleted = context.write(
             include_str!("../sql/delete_message.sql"),
-            &[&context.tenant_uuid(), &address.partition_id, &replace_nul(&address.transaction_id)],
+            &[
+                &context.tenant_uuid(),
+                &address.partition_id,
+                &replace_nul(&address.transaction_id),
+                id,
+            ],
         )?;
         if deleted.is_empty() {
             return Ok(message_not_found(address, "the message is not in the DLQ"));
@@ -106,4 +120,5 @@ pub const PURGE: Doc = Doc::new(Tag::DeadLetters, "Delete dead letters")
     .returns::<PurgeResponse>();
 pub const MESSAGE: Doc = Doc::new(Tag::DeadLetters, "Delete the dead letters of a message")
     .bounds("One index lookup, which reads no payload.")
+    .query::<DeleteMessageParams>()
     .returns::<DeleteMessageResponse<'_>>();

@@ -23,7 +23,7 @@ struct PreviewParams {
 
 #[derive(Serialize, JsonSchema)]
 struct SeekPreview {
-    /// Messages behind the group's position that would become pending.
+    /// Consumed or leased messages that would be delivered again.
     repeated: i64,
     /// Pending messages that the group would not receive.
     skipped: i64,

@@ -79,7 +79,13 @@ pub(super) enum GroupCommand {
         create: bool,
     },
     /// Move the message that blocks a durable group to the dead letters
-    Skip(BlockerArgs),
+    Skip {
+        #[command(flatten)]
+        blocker: BlockerArgs,
+        /// If the stored message is damaged, skip it without a dead letter
+        #[arg(long)]
+        discard_damaged: bool,
+    },
     /// Deliver the message that blocks a durable group again, without waiting
     Retry(BlockerArgs),
     /// Delete a group from a queue

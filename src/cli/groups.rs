@@ -41,7 +41,7 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
         GroupCommand::Seek { queue, group, position, create } => {
             seek(client, &queue, &group, &position, create)
         }
-        GroupCommand::Skip(args) => skip(client, &args),
+        GroupCommand::Skip { blocker, discard_damaged } => skip(client, &blocker, discard_damaged),
         GroupCommand::Retry(args) => retry(client, &args),
         GroupCommand::Delete { queue, group } => {
             let label = output::group_label(group.clone());
@@ -91,23 +91,24 @@ struct SeekPreview {
     skipped: u64,
 }
 
-fn skip(client: &Client, args: &BlockerArgs) -> CliResult {
+fn skip(client: &Client, args: &BlockerArgs, discard_damaged: bool) -> CliResult {
     // Otherwise, running the command twice could skip the good message after a bad one.
     let blocker = Blocker::find(client, args, args.offset.is_some())?;
     let name = blocker.name();
-    confirm(&client.options, &format!("move {name} to the dead letters"))?;
+    // A worker that hangs would otherwise go on extending its lease on the later messages.
+    let lease = if blocker.lease_id.is_some() { ", and end its worker's lease there" } else { "" };
+    confirm(&client.options, &format!("move {name} to the dead letters{lease}"))?;
     let body = json!({
-        "partitionId": blocker.partition_id, "offset": blocker.offset, "error": blocker.last_error,
+        "partitionId": blocker.partition_id, "offset": blocker.offset, "leaseId": blocker.lease_id,
+        "error": blocker.last_error, "discardDamaged": discard_damaged,
     });
     let path = client.group_path(&args.queue, &args.group);
     let mut response: Value = client.post(&format!("{path}/skip"), body)?;
-    let mut sentence = format!("Moved {name} to the dead letters.");
-    if let Some(held @ 1..) = response["stillLeased"].as_u64() {
-        sentence += &format!(
-            " Its worker still holds {}; if it hangs, run `queen group retry` with --partition.",
-            output::count(held, "later message")
-        );
-    }
+    let sentence = if response["discarded"] == true {
+        format!("Discarded {name}, which was damaged.")
+    } else {
+        format!("Moved {name} to the dead letters.")
+    };
     blocker.add_to(&mut response);
     output::result(&client.options, &response, &sentence)
 }
@@ -132,23 +133,30 @@ struct Blockers {
     blockers: Vec<Blocker>,
 }
 
-/// The message that a group has received and must settle next in a partition.
+#[derive(Deserialize)]
+struct GroupDetail {
+    blocking: Option<Blocker>,
+}
+
+/// The message that a group must settle next in a partition.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Blocker {
     partition: String,
     partition_id: String,
     offset: u64,
+    #[serde(default)]
     state: BlockerState,
     lease_id: Option<String>,
     last_error: Option<String>,
 }
 
 /// Worst first.
-#[derive(Clone, Copy, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Default, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 enum BlockerState {
     Stuck,
     Retrying,
+    #[default]
     Delivered,
 }
 
@@ -156,9 +164,15 @@ impl Blocker {
     /// Finds the only stuck message or, if there is none, the only one that has failed. With
     /// `accepts_healthy`, any delivered message qualifies.
     fn find(client: &Client, args: &BlockerArgs, accepts_healthy: bool) -> CliResult<Blocker> {
+        lookup::require_durable_queue(client, &args.queue)?;
         let path = client.group_path(&args.queue, &args.group);
         let query = filter("partition", args.partition.clone());
         let Blockers { mut blockers } = client.get(&format!("{path}/blockers?{query}"))?;
+        if blockers.is_empty() && args.offset.is_some() {
+            // An unreadable message blocks without ever being delivered.
+            let GroupDetail { blocking } = client.get(&path)?;
+            blockers.extend(blocking.filter(|it| Some(&it.partition) == args.partition.as_ref()));
+        }
         blockers.retain(|one| args.offset.is_none_or(|offset| offset == one.offset));
         blockers.retain(|one| accepts_healthy || one.state != BlockerState::Delivered);
         let worst = blockers.iter().map(|one| one.state).min();
@@ -166,7 +180,7 @@ impl Blocker {
         let label = output::group_label(args.group.clone());
         if blockers.len() > 1 {
             let named = blockers.iter().take(NAMED_PARTITIONS_MAX);
-            let names = Vec::from_iter(named.map(|one| one.partition.as_str())).join(", ");
+            let names = Vec::from_iter(named.map(|one| format!("{:?}", one.partition))).join(", ");
             let more = if blockers.len() > NAMED_PARTITIONS_MAX { " and more" } else { "" };
             return Err(CliError::Usage(format!(
                 "{label} is blocked in several partitions ({names}{more}); choose one with --partition"

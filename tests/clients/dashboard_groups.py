@@ -20,6 +20,7 @@ class GroupChecks:
     def run(self) -> None:
         for check in [
             self.check_retry_and_skip,
+            self.check_skip_of_a_hanging_job,
             self.check_stale_skip,
             self.check_seek_to_typed_time,
             self.check_seek_of_deleted_group,
@@ -62,6 +63,14 @@ class GroupChecks:
         self.submit(self.open("Retry now"))
         self.ack(self.pop(), "failed")
         self.submit(self.open("Skip message"))
+        assert self.dead_letters() == [0]
+        assert self.pop()["data"] == 1
+
+    def check_skip_of_a_hanging_job(self) -> None:
+        self.pop(options="batch=3")
+        dialog = self.open("Skip message")
+        expect(dialog).to_contain_text("loses its lease")
+        self.submit(dialog)
         assert self.dead_letters() == [0]
         assert self.pop()["data"] == 1
 

@@ -27,8 +27,10 @@ impl Planner<'_> {
             return Ok(UnblockOutcome::NotBlocking);
         }
         match &request.remedy {
-            Remedy::Skip { error } => self.skip_blocking(cursor, request, error),
-            Remedy::Retry { lease_id } => Ok(self.retry_blocking(cursor, *lease_id)),
+            Remedy::Skip { error, discards_damaged } => {
+                self.skip_blocking(cursor, request, error, *discards_damaged)
+            }
+            Remedy::Retry => Ok(self.retry_blocking(cursor, request.lease_id)),
         }
     }
 
@@ -57,36 +59,40 @@ impl Planner<'_> {
         cursor: CursorRef,
         request: &Unblock,
         error: &str,
+        discards_damaged: bool,
     ) -> Plan<UnblockOutcome> {
         let offset = request.offset;
         let record = self.read_one(cursor.partition, offset)?;
         self.finish_validation()?;
-        let Some(record) = record else {
+        let is_discarded = record.is_none();
+        if is_discarded && !discards_damaged {
             return Ok(UnblockOutcome::Damaged);
-        };
+        }
         let before = self.cache.cursor(cursor);
-        let failure = FailedMessage {
-            offset,
-            error: error.to_owned(),
-            retries: before.retries,
-            reason: DeadLetterReason::Rejected,
-        };
-        self.dead_letter(cursor.partition, &request.group, failure, record);
+        if let Some(record) = record {
+            let failure = FailedMessage {
+                offset,
+                error: error.to_owned(),
+                retries: before.retries,
+                reason: DeadLetterReason::Rejected,
+            };
+            self.dead_letter(cursor.partition, &request.group, failure, record);
+        }
 
         let mut state = settle::expire(&before, offset + 1, self.now_us);
         state.settled_count -= self.count_reserved(cursor, before.committed..state.committed);
         // Otherwise the next message of the same delivery would be reported as stuck at once.
         state.acked_us = self.now_us;
-        // The worker may have finished the rest of its batch, which would run again if it could
-        // no longer ack it.
-        let still_leased =
-            if before.is_leased(self.now_us) { state.batch_end - state.committed } else { 0 };
+        // A worker whose lease is not named may be finishing the rest of its batch, which would run
+        // again if it could no longer ack it.
+        let keeps_lease = before.is_leased(self.now_us) && before.lease_id != request.lease_id;
+        let still_leased = if keeps_lease { state.batch_end - state.committed } else { 0 };
         if still_leased > 0 {
             state.lease_id = before.lease_id;
             state.lease_until_us = before.lease_until_us;
         }
         self.move_cursor(cursor, state);
-        Ok(UnblockOutcome::Applied { still_leased })
+        Ok(UnblockOutcome::Applied { still_leased, is_discarded })
     }
 
     /// Keeps the counts of failures and deliveries, so the queue's limits still apply.
@@ -99,6 +105,6 @@ impl Planner<'_> {
             settle::release(&mut state);
         }
         self.move_cursor(cursor, state);
-        UnblockOutcome::Applied { still_leased: 0 }
+        UnblockOutcome::Applied { still_leased: 0, is_discarded: false }
     }
 }

@@ -10,16 +10,19 @@ pub struct Unblock {
     /// Unlike a name, an id cannot refer to a partition that was deleted and created again.
     pub(crate) partition_id: i64,
     pub(crate) offset: i64,
+    /// A live lease is ended only if it is this one, so that a repeated or late request cannot
+    /// interrupt a newer delivery.
+    pub(crate) lease_id: Option<Uuid>,
     pub(crate) remedy: Remedy,
 }
 
 #[derive(Debug)]
 pub(crate) enum Remedy {
-    /// Moves the message to the dead letters, with this error.
-    Skip { error: String },
-    /// Ends the retry delay. A live lease is ended only if it is this one, so that a repeated
-    /// request cannot interrupt the delivery that the first one has caused.
-    Retry { lease_id: Option<Uuid> },
+    /// Moves the message to the dead letters, with this error. A damaged message cannot be copied
+    /// there, so it is passed only with `discards_damaged`.
+    Skip { error: String, discards_damaged: bool },
+    /// Ends the retry delay.
+    Retry,
 }
 
 /// Only `Applied` has changed anything.
@@ -28,6 +31,8 @@ pub enum UnblockOutcome {
     /// `still_leased` counts the later messages of the partition that remain under a lease.
     Applied {
         still_leased: i64,
+        /// A damaged message was skipped without a dead letter.
+        is_discarded: bool,
     },
     /// The queue, the group or the partition does not exist.
     NotFound,

@@ -3,7 +3,7 @@
 
 import { html } from "./vendor/preact.js";
 import { call, url } from "./api.js";
-import { Action, counted, groupLabel } from "./components.js";
+import { Action, groupLabel } from "./components.js";
 
 /**
  * @typedef {object} Blocking
@@ -17,19 +17,31 @@ import { Action, counted, groupLabel } from "./components.js";
  * @typedef {{queueName: string, name: string, blocking: Blocking}} BlockedGroup
  */
 
+const LEASE_NOTICE = html`<p class="notice">A worker may still be running it, and loses its lease in this partition.
+  Messages of that lease that have no ack are delivered again.</p>`;
+
 /** @param {BlockedGroup} group */
 export function Skip({ queueName, name, blocking }) {
-  const { partitionId, offset, lastError } = blocking;
+  const { partitionId, offset, leaseId, lastError } = blocking;
+  const isDamaged = blocking.transactionId === null;
   async function run() {
     const path = url`consumer-groups/${name}/queues/${queueName}/skip`;
-    const response = await call("POST", path, { partitionId, offset, error: lastError });
-    const { stillLeased } = /** @type {{stillLeased: number}} */ (response);
-    const held = ` Its worker still holds ${counted(stillLeased, "later message")}. If it hangs, use "Retry now".`;
-    return { toast: `The message is now a dead letter.${stillLeased ? held : ""}` };
+    const response = await call("POST", path, {
+      partitionId,
+      offset,
+      leaseId,
+      error: lastError,
+      discardDamaged: isDamaged,
+    });
+    const { discarded } = /** @type {{discarded: boolean}} */ (response);
+    return { toast: discarded ? "The damaged message was discarded." : "The message is now a dead letter." };
   }
+  const effect = isDamaged
+    ? "The stored message is damaged, so it is discarded without a dead letter."
+    : html`The message <b>${blocking.transactionId}</b> moves to the dead letters, from which you can replay it.`;
   return html`<${Action} label="Skip message" destructive run=${run}>
-    <p>The message <b>${blocking.transactionId}</b> moves to the dead letters, from which you can replay it. The group
-      ${" "}<b>${groupLabel(name)}</b> continues with the next message of the partition <b>${blocking.partition}</b>.</p>
+    <p>${effect} The group <b>${groupLabel(name)}</b> continues with the next message of the partition <b>${blocking.partition}</b>.</p>
+    ${leaseId && LEASE_NOTICE}
   <//>`;
 }
 
@@ -39,6 +51,6 @@ export function Retry({ queueName, name, blocking }) {
   const path = url`consumer-groups/${name}/queues/${queueName}/retry`;
   return html`<${Action} label="Retry now" run=${() => call("POST", path, { partitionId, offset, leaseId })}>
     <p>The group <b>${groupLabel(name)}</b> receives <b>${blocking.transactionId}</b> again, without waiting for its retry delay.</p>
-    ${leaseId && html`<p class="notice">A worker may still be running it, and loses its lease in this partition.</p>`}
+    ${leaseId && LEASE_NOTICE}
   <//>`;
 }

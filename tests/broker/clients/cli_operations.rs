@@ -47,7 +47,7 @@ fn blocking_message_is_retried_and_skipped() {
     let shell = Shell::at(&broker);
     let post = |path: &str, body: Value| broker.plain_client().post(path, &body);
     let settle = |partition: &str, status: &str| {
-        let pop = format!("/api/v1/pop/queue/q/partition/{partition}?batch=1");
+        let pop = format!("/api/v1/pop/queue/q/partition/{partition}?batch=2");
         let message = broker.plain_client().get(&pop).expect(200)["messages"][0].take();
         let ack = json!({
             "transactionId": message["transactionId"], "partitionId": message["partitionId"],
@@ -69,7 +69,7 @@ fn blocking_message_is_retried_and_skipped() {
     shell.run(&[
         ("group seek q (default) start", 2, "repeat 1 message and skip 0 messages"),
         ("group seek q (default) end", 2, "repeat 0 messages and skip 3 messages"),
-        ("group skip q -y", 2, "(a, b); choose one with --partition"),
+        ("group skip q -y", 2, r#"("a", "b"); choose one with --partition"#),
         ("group skip q other -y", 3, "no consumer group"),
         ("group skip q --partition a --offset 1 -y", 3, "nothing was changed"),
         ("group retry q --partition b", 0, "message 0 of partition b"),
@@ -78,11 +78,41 @@ fn blocking_message_is_retried_and_skipped() {
     shell.run(&[
         ("group skip q", 2, "--yes"),
         ("group skip q -y", 0, "Moved message 0 of partition a to the dead letters."),
+    ]);
+    // The next message was in the failed batch, but the stall time does not make it a bad one.
+    crate::support::poll::sleep(std::time::Duration::from_millis(1_100));
+    shell.run(&[
         ("group skip q -y", 3, "name a running one with --partition and --offset"),
         ("dlq list q", 0, "skipped by an operator: boom"),
     ]);
     settle("a", "completed");
     shell.run(&[("pop q", 3, "no messages")]);
+}
+
+#[test]
+fn hanging_and_damaged_messages_are_skipped() {
+    let database = Database::create();
+    let builder = on_database(&database);
+    let broker = builder.clone().start();
+    Shell::at(&broker).run(&[("push q 0", 0, ""), ("push q 1", 0, ""), ("push q 2", 0, "")]);
+    broker.plain_client().get("/api/v1/pop/queue/q?batch=3&leaseSeconds=3600").expect(200);
+    Shell::at(&broker).run(&[
+        ("group skip q --partition Default --offset 0", 2, "end its worker's lease"),
+        ("group skip q --partition Default --offset 0 -y", 0, "to the dead letters"),
+        ("pop q", 0, "1"),
+        ("pop q", 0, "2"),
+        ("push q 3 --partition damaged", 0, ""),
+        ("push q 4 --partition damaged", 0, ""),
+    ]);
+    drop(broker);
+    database.execute("UPDATE queen.durable_segment SET payload = '' WHERE base_offset = 0");
+    let broker = builder.start();
+    wait_until_connected(&broker);
+    Shell::at(&broker).run(&[
+        ("group skip q --partition damaged --offset 0 -y", 1, "--discard-damaged"),
+        ("group skip q --partition damaged --offset 0 -y --discard-damaged", 0, "Discarded"),
+        ("pop q", 0, "4"),
+    ]);
 }
 
 #[test]

@@ -92,6 +92,30 @@ fn worker_keeps_the_rest_of_its_batch_after_a_restart_and_a_skip() {
 }
 
 #[test]
+fn skip_ends_the_named_lease() {
+    let tenant = Tenant::new();
+    push_to(&tenant, "p", &["hangs", "b", "c"]);
+    let lease = json!({"leaseId": pop(&tenant, "p", 3)[0]["leaseId"]});
+    let skipped = send(&tenant, "skip", &with(blocker(&tenant), lease)).expect(200);
+    assert_eq!(skipped["stillLeased"], 0);
+    assert_eq!(column(&pop(&tenant, "p", 9), "data"), ["b", "c"]);
+    assert_eq!(dead_letters(&tenant), ["hangs"]);
+}
+
+#[test]
+fn dead_letter_of_one_group_is_deleted_alone() {
+    let tenant = Tenant::new();
+    push_to(&tenant, "p", &["bad"]);
+    let other = tenant.pop("q", "consumerGroup=other&subscriptionMode=all&leaseSeconds=3600");
+    assert!(ack(&tenant, &other[0], "dlq") && ack(&tenant, &pop(&tenant, "p", 1)[0], "dlq"));
+    let letter = tenant.get("dlq?queue=q&consumerGroup=g")["messages"][0].take();
+    let [partition, transaction, id] =
+        ["partitionId", "transactionId", "id"].map(|key| letter[key].as_str().unwrap());
+    tenant.delete(&format!("messages/{partition}/{transaction}?id={id}"));
+    assert_eq!(column(&tenant.get("dlq?queue=q")["messages"], "consumerGroup"), ["other"]);
+}
+
+#[test]
 fn skip_finds_a_replayed_message_behind_one_of_another_group() {
     let tenant = Tenant::new();
     push_to(&tenant, "p", &["bad"]);
@@ -171,6 +195,9 @@ fn seek_preview_counts_both_directions() {
         let preview = tenant.get(&format!("{GROUP}/seek-preview?{query}"));
         assert_eq!(preview, json!({"repeated": repeated, "skipped": skipped}), "{query}");
     }
+    pop(&tenant, "new", 1);
+    let preview = tenant.get(&format!("{GROUP}/seek-preview?offset=0"));
+    assert_eq!(preview, json!({"repeated": 4, "skipped": 0}), "the leased message is repeated");
 }
 
 #[test]

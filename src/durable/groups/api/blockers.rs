@@ -56,15 +56,16 @@ impl Blocker {
         let attempts: i32 = row.try_get("attempts")?;
         let retries: i32 = row.try_get("retries")?;
         let is_running: bool = row.try_get("is_running")?;
+        // Only an earlier message of its batch has failed, however long ago.
+        let is_untried: bool = row.try_get("is_untried")?;
         let unacked_us: i64 = row.try_get("unacked_us")?;
-        let state = if is_running {
+        let state = if is_running || is_untried {
             BlockerState::Delivered
         } else if Duration::from_micros(unacked_us.max(0) as u64) >= stall {
             BlockerState::Stuck
         } else if attempts > 0 || retries > 0 {
             BlockerState::Retrying
         } else {
-            // Only an earlier message of its batch has failed.
             BlockerState::Delivered
         };
         Ok(Blocker {

@@ -18,8 +18,12 @@ const SKIPPED: &str = "skipped by an operator";
 struct SkipBody {
     partition_id: String,
     offset: i64,
+    /// The lease to end. Any other keeps the rest of its batch.
+    lease_id: Option<String>,
     /// Added to the error of the dead letter, such as the message's `lastError`.
     error: Option<String>,
+    /// Skips a damaged message too, which cannot become a dead letter.
+    discard_damaged: Option<bool>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -38,20 +42,20 @@ pub fn skip(request: &Request<'_>) -> Result<Command, ApiError> {
         Some(error) => format!("{SKIPPED}: {}", error.replace('\0', "\u{fffd}")),
         None => SKIPPED.to_owned(),
     };
-    command(request, &body.partition_id, body.offset, Remedy::Skip { error })
+    let remedy = Remedy::Skip { error, discards_damaged: body.discard_damaged == Some(true) };
+    command(request, &body.partition_id, body.offset, body.lease_id.as_deref(), remedy)
 }
 
 pub fn retry(request: &Request<'_>) -> Result<Command, ApiError> {
     let body: RetryBody = request.json()?;
-    let lease_id = body.lease_id.as_deref().map(Uuid::try_parse).transpose();
-    let lease_id = lease_id.map_err(|_| invalid("leaseId must be a UUID"))?;
-    command(request, &body.partition_id, body.offset, Remedy::Retry { lease_id })
+    command(request, &body.partition_id, body.offset, body.lease_id.as_deref(), Remedy::Retry)
 }
 
 fn command(
     request: &Request<'_>,
     partition_id: &str,
     offset: i64,
+    lease_id: Option<&str>,
     remedy: Remedy,
 ) -> Result<Command, ApiError> {
     let group = validate::path_name(request, "group")?;
@@ -61,7 +65,9 @@ fn command(
     if offset < 0 {
         return Err(invalid("offset must not be negative"));
     }
-    Ok(Command::Unblock(Box::new(Unblock { queue, group, partition_id, offset, remedy })))
+    let lease_id = lease_id.map(Uuid::try_parse).transpose();
+    let lease_id = lease_id.map_err(|_| invalid("leaseId must be a UUID"))?;
+    Ok(Command::Unblock(Box::new(Unblock { queue, group, partition_id, offset, lease_id, remedy })))
 }
 
 fn invalid(problem: &str) -> ApiError {
@@ -76,12 +82,14 @@ struct UnblockResponse {
     success: bool,
     /// The later messages of the partition that a worker still holds, and may ack.
     still_leased: i64,
+    /// The message was damaged, and has no dead letter.
+    discarded: bool,
 }
 
 pub(crate) fn response(outcome: UnblockOutcome) -> JsonResponse {
     let (status, code, text) = match outcome {
-        UnblockOutcome::Applied { still_leased } => {
-            return JsonResponse::ok(&UnblockResponse { success: true, still_leased });
+        UnblockOutcome::Applied { still_leased, is_discarded: discarded } => {
+            return JsonResponse::ok(&UnblockResponse { success: true, still_leased, discarded });
         }
         UnblockOutcome::NotFound => (
             404,
@@ -105,7 +113,7 @@ pub(crate) fn response(outcome: UnblockOutcome) -> JsonResponse {
             409,
             "message_damaged",
             "the stored message is damaged and cannot become a dead letter, so nothing was \
-             changed; to discard it, seek its partition to the next offset",
+             changed; to discard it, set discardDamaged, or pass --discard-damaged",
         ),
     };
     error_response(status, code, text)
@@ -115,7 +123,7 @@ pub const SKIP: Doc = Doc::new(Tag::Groups, "Move a blocking message to the dead
     .bounds("Writes one cursor and one dead letter.")
     .note(
         "Responds with 409 `not_blocking`, and changes nothing, unless the group must settle this \
-         message next in its partition. A worker keeps its lease on the rest of its batch.",
+         message next in its partition. Ends the named lease in this partition.",
     )
     .body::<SkipBody>()
     .returns::<UnblockResponse>();

@@ -14,6 +14,7 @@ SELECT part.name AS partition, part.id AS partition_id, cur.attempts, cur.retrie
        CASE WHEN grp.conflation THEN cur.batch_end - 1 ELSE backlog.pending_from END AS message_offset,
        CASE WHEN cur.is_leased THEN cur.lease_id END AS lease_id,
        clock.now_us - cur.since_us AS unacked_us,
+       cur.lease_id IS NULL AND cur.attempts = 0 AND cur.retries = 0 AS is_untried,
        cur.is_leased AND cur.attempts <= 1
          AND cur.since_us + cur.lease_s * 1000000::bigint > clock.now_us AS is_running
 FROM grp CROSS JOIN clock

@@ -286,8 +286,8 @@ impl Finding<'_> {
                  helps only with bursts."
             }
             Problem::Stuck(TroubledGroup { attempts: ..=1, .. }) => {
-                "Inspect the blocking message with `queen group show`, and its worker. If jobs \
-                 take this long, raise the lease time."
+                "Inspect the blocking message with `queen group show`, and its worker. Then \
+                 retry or skip it or, if jobs take this long, raise the lease time."
             }
             Problem::Stuck(_) => {
                 "Inspect the blocking message with `queen group show`, then fix the worker and run \

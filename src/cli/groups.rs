@@ -97,7 +97,8 @@ fn skip(client: &Client, args: &BlockerArgs, discard_damaged: bool) -> CliResult
     let name = blocker.name();
     // A worker that hangs would otherwise go on extending its lease on the later messages.
     let lease = if blocker.lease_id.is_some() { ", and end its worker's lease there" } else { "" };
-    confirm(&client.options, &format!("move {name} to the dead letters{lease}"))?;
+    let damage = if discard_damaged { " or discard it if it is damaged" } else { "" };
+    confirm(&client.options, &format!("move {name} to the dead letters{damage}{lease}"))?;
     let body = json!({
         "partitionId": blocker.partition_id, "offset": blocker.offset, "leaseId": blocker.lease_id,
         "error": blocker.last_error, "discardDamaged": discard_damaged,
@@ -133,11 +134,6 @@ struct Blockers {
     blockers: Vec<Blocker>,
 }
 
-#[derive(Deserialize)]
-struct GroupDetail {
-    blocking: Option<Blocker>,
-}
-
 /// The message that a group must settle next in a partition.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -145,36 +141,30 @@ struct Blocker {
     partition: String,
     partition_id: String,
     offset: u64,
-    #[serde(default)]
     state: BlockerState,
     lease_id: Option<String>,
     last_error: Option<String>,
 }
 
 /// Worst first.
-#[derive(Clone, Copy, Default, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 enum BlockerState {
     Stuck,
     Retrying,
-    #[default]
     Delivered,
+    Pending,
 }
 
 impl Blocker {
     /// Finds the only stuck message or, if there is none, the only one that has failed. With
-    /// `accepts_healthy`, any delivered message qualifies.
+    /// `accepts_healthy`, any other message qualifies.
     fn find(client: &Client, args: &BlockerArgs, accepts_healthy: bool) -> CliResult<Blocker> {
         lookup::require_durable_queue(client, &args.queue)?;
         let path = client.group_path(&args.queue, &args.group);
         let query = filter("partition", args.partition.clone());
         let Blockers { mut blockers } = client.get(&format!("{path}/blockers?{query}"))?;
-        if blockers.is_empty() && args.offset.is_some() {
-            // An unreadable message blocks without ever being delivered.
-            let GroupDetail { blocking } = client.get(&path)?;
-            blockers.extend(blocking.filter(|it| Some(&it.partition) == args.partition.as_ref()));
-        }
         blockers.retain(|one| args.offset.is_none_or(|offset| offset == one.offset));
-        blockers.retain(|one| accepts_healthy || one.state != BlockerState::Delivered);
+        blockers.retain(|one| accepts_healthy || one.state <= BlockerState::Retrying);
         let worst = blockers.iter().map(|one| one.state).min();
         blockers.retain(|one| Some(one.state) == worst);
         let label = output::group_label(args.group.clone());
@@ -195,7 +185,7 @@ impl Blocker {
             let remedy = if accepts_healthy {
                 ""
             } else {
-                ", and name a running one with --partition and --offset"
+                ", and name any other with --partition and --offset"
             };
             CliError::NotFound(format!(
                 "{subject} {label}{}, so nothing was changed; see `queen group show`{remedy}",

@@ -62,7 +62,7 @@ function Delete({ queueName, name }) {
 
 export function Groups({ queue }) {
   const [text, box] = useSearch("Filter by name");
-  const search = groupName(text);
+  const search = groupName(text.trim());
   return html`<div class="stack"><div class="toolbar">${box}</div><${GroupListing} key=${search} queue=${queue} search=${search} /></div>`;
 }
 
@@ -83,6 +83,7 @@ const GroupListing = ({ queue, search }) => html`<${Listing} byOffset
 
 function Blocking({ group }) {
   const { blocking } = group;
+  const payload = "data" in blocking ? html`<${Payload} value=${blocking.data} />` : "unavailable";
   const fields = {
     Attempts: blocking.attempts.toLocaleString(),
     "Last error": blocking.lastError ? html`<span class="bad">${blocking.lastError}</span>` : "None reported",
@@ -91,7 +92,7 @@ function Blocking({ group }) {
     Partition: blocking.partition,
     Offset: blocking.offset,
     "Transaction id": blocking.transactionId,
-    Payload: "data" in blocking ? html`<${Payload} value=${blocking.data} />` : "unavailable",
+    Payload: blocking.transactionId === null ? "The stored message is damaged." : payload,
   };
   return html`<div class="toolbar"><h2>${group.state === "Stuck" ? "Blocking message" : "Oldest pending message"}</h2>${blocking.attempts > 0 && html`<${Retry} ...${group} />`}<${Skip} ...${group} /></div>
     <dl class="card fields">${Object.entries(fields).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;

@@ -82,7 +82,8 @@ fn blocking_message_is_retried_and_skipped() {
     // The next message was in the failed batch, but the stall time does not make it a bad one.
     crate::support::poll::sleep(std::time::Duration::from_millis(1_100));
     shell.run(&[
-        ("group skip q -y", 3, "name a running one with --partition and --offset"),
+        ("group skip q -y", 3, "name any other with --partition and --offset"),
+        ("group show q", 0, "Idle"),
         ("dlq list q", 0, "skipped by an operator: boom"),
     ]);
     settle("a", "completed");
@@ -101,9 +102,15 @@ fn hanging_and_damaged_messages_are_skipped() {
         ("group skip q --partition Default --offset 0 -y", 0, "to the dead letters"),
         ("pop q", 0, "1"),
         ("pop q", 0, "2"),
-        ("push q 3 --partition damaged", 0, ""),
+        ("push q 3", 0, ""),
         ("push q 4 --partition damaged", 0, ""),
+        ("push q 5 --partition damaged", 0, ""),
     ]);
+    // An older message of another partition must not hide the damaged one.
+    broker
+        .plain_client()
+        .get("/api/v1/pop/queue/q/partition/Default?leaseSeconds=3600")
+        .expect(200);
     drop(broker);
     database.execute("UPDATE queen.durable_segment SET payload = '' WHERE base_offset = 0");
     let broker = builder.start();
@@ -111,7 +118,7 @@ fn hanging_and_damaged_messages_are_skipped() {
     Shell::at(&broker).run(&[
         ("group skip q --partition damaged --offset 0 -y", 1, "--discard-damaged"),
         ("group skip q --partition damaged --offset 0 -y --discard-damaged", 0, "Discarded"),
-        ("pop q", 0, "4"),
+        ("pop q", 0, "5"),
     ]);
 }
 

@@ -44,6 +44,8 @@ struct Blocker {
 /// The first variant that applies is reported.
 #[derive(Serialize, JsonSchema)]
 enum BlockerState {
+    /// The message awaits its delivery, and has not failed. Listed only for a named partition.
+    Pending,
     /// The message has not been acked for `QUEEN_STALL_MS`, and is not within its first lease.
     Stuck,
     /// It has failed, or its lease has expired.
@@ -56,10 +58,11 @@ impl Blocker {
         let attempts: i32 = row.try_get("attempts")?;
         let retries: i32 = row.try_get("retries")?;
         let is_running: bool = row.try_get("is_running")?;
-        // Only an earlier message of its batch has failed, however long ago.
-        let is_untried: bool = row.try_get("is_untried")?;
+        let is_pending: bool = row.try_get("is_pending")?;
         let unacked_us: i64 = row.try_get("unacked_us")?;
-        let state = if is_running || is_untried {
+        let state = if is_pending {
+            BlockerState::Pending
+        } else if is_running {
             BlockerState::Delivered
         } else if Duration::from_micros(unacked_us.max(0) as u64) >= stall {
             BlockerState::Stuck
@@ -73,7 +76,7 @@ impl Blocker {
             partition_id: AsString(row.try_get("partition_id")?),
             offset: row.try_get("message_offset")?,
             state,
-            attempts: attempts.max(1),
+            attempts: if is_pending { 0 } else { attempts.max(1) },
             lease_id: row.try_get::<_, Option<_>>("lease_id")?.map(AsString),
             last_error: row.try_get::<_, Option<_>>("last_error")?.filter(|_| may_consume),
         })

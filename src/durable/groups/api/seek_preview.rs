@@ -57,7 +57,7 @@ pub fn preview(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 pub const DOC: Doc = Doc::new(Tag::Groups, "Count the messages that a seek would repeat and skip")
     .note(
         "Takes the target of a seek as a parameter. The counts can include messages that have \
-         expired behind a live one.",
+         expired behind a live one, or that a conflating group would pass over.",
     )
     .query::<PreviewParams>()
     .returns::<SeekPreview>()

@@ -7,6 +7,7 @@
 --
 -- A cursor `is_running` while it has a first delivery, and the lease that the pop asked for has not
 -- passed since that delivery or the last ack. Extensions do not count, because they can go on forever.
+-- It `is_untried` if its next message was only released with a batch in which an earlier one failed.
 --
 -- `blocking` is the message that has awaited an ack the longest, preferably one that is not running,
 -- or else the oldest pending one. It is an array of 0, 1 (running) or 2 (pending), that time, its
@@ -84,6 +85,7 @@ WITH clock AS MATERIALIZED (
   CROSS JOIN LATERAL (
     SELECT stored.partition_id, stored.committed, stored.batch_end, stored.attempts,
            stored.delivered_us, stored.acked_us, stored.lease_s,
+           stored.lease_id IS NULL AND stored.attempts = 0 AND stored.retries = 0 AS is_untried,
            stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us AS is_leased
     FROM queen.durable_cursor AS stored WHERE stored.group_id = page.id
       AND ($9::bigint[] IS NULL OR stored.partition_id BETWEEN ($9::bigint[])[1] AND ($9::bigint[])[cardinality($9::bigint[])])
@@ -91,7 +93,7 @@ WITH clock AS MATERIALIZED (
   ) AS cur
 ), positions AS (
   SELECT page.id AS group_id, extents.*, cursors.committed, cursors.batch_end, cursors.attempts, cursors.delivered_us, cursors.acked_us,
-         cursors.partition_id IS NOT NULL AS is_stored, coalesce(cursors.is_leased, false) AS is_leased,
+         cursors.is_untried, cursors.partition_id IS NOT NULL AS is_stored, coalesce(cursors.is_leased, false) AS is_leased,
          cursors.is_leased AND cursors.attempts <= 1
            AND greatest(cursors.delivered_us, cursors.acked_us) + cursors.lease_s * 1000000::bigint > clock.now_us AS is_running,
          backlog.*
@@ -114,7 +116,7 @@ WITH clock AS MATERIALIZED (
                   FILTER (WHERE positions.next_offset > positions.pending_from), 0)::bigint AS lag_us,
          max(positions.delivered_us) AS delivered_us, max(positions.acked_us) AS acked_us,
          min(greatest(positions.delivered_us, positions.acked_us)) FILTER (WHERE positions.is_running) AS running_us,
-         min(CASE WHEN positions.batch_end > positions.pending_from AND positions.delivered_us > 0
+         min(CASE WHEN positions.batch_end > positions.pending_from AND positions.delivered_us > 0 AND NOT positions.is_untried
              THEN ARRAY[positions.is_running::integer, greatest(positions.delivered_us, positions.acked_us), positions.id,
                         positions.pending_from, greatest(positions.attempts, 1)]
              ELSE ARRAY[2, coalesce(first_pending.created_us, positions.newest_us), positions.id,

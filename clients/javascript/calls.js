@@ -3,17 +3,15 @@
 import { QueenError, TRANSIENT_CODES, brokerError, closedError } from "./errors.js";
 import { BROADCAST, CALL, CANCEL, EMPTY_BODY, END, ERROR, FAILURE, JSON_FLAG } from "./frames.js";
 import { PART, PUBLISH, RECIPIENTS, REPLY, TTL, WAIT } from "./frames.js";
-import { decodeOutcome, encodeBody, isHeaders, snapshot, toJson } from "./payloads.js";
+import { decodeOutcome, decodeOverloaded, encodeBody, isHeaders, snapshot, toJson } from "./payloads.js";
 import { platform } from "./platform.js";
-import { Backoff, Deadlines, clampMs, within } from "./timers.js";
+import { Deadlines, backoffMs, clampMs, within } from "./timers.js";
+import { RESUBMIT_DELAY_MAX_MS, WaitingLists } from "./waiting_lists.js";
 
 // A browser does not show the progress of a page, so it must arrive soon even on a slow link.
 const membersPerPage = () => (platform.isBrowser ? 50 : 1000);
 // The broker rounds expiry times down to 100 ms.
 const TTL_MARGIN_MS = 100;
-const RESUBMIT_DELAY_MAX_MS = 250;
-// A session with at most this many calls is not the cause of `overloaded`.
-const FEW_CALLS = 64;
 const ROUTING_KEY_BYTES_MAX = 255;
 // The wait limit, and the length of the key. See "Options of a call" in docs/reference/sessions.md.
 const OPTIONS_PREFIX_BYTES = 5;
@@ -115,7 +113,9 @@ export class Call {
     this.session = null;
     this.id = 0;
     /** The last rejection, after which the call was submitted again. */
-    this.rejection = this.backoff = null;
+    this.rejection = null;
+    this.backoffs = this.dueAt = 0;
+    this.heapIndex = -1;
     this.calls = this.resolve = this.reject = this.onAbort = this.waitTimer = null;
   }
 
@@ -166,6 +166,9 @@ export class Call {
 
   onData(frame) {
     if (!isOutcome(frame)) return;
+    // An error's stack trace would be most of the cost of a rejection.
+    const rejection = frame.type === FAILURE && this.canRetry() && decodeOverloaded(frame);
+    if (rejection) return this.onFailure(rejection);
     const outcome = decodeOutcome(frame, this.returnsHeaders);
     if (outcome instanceof QueenError) this.onFailure(outcome);
     else this.complete(outcome);
@@ -187,27 +190,23 @@ export class Call {
     if (!TRANSIENT_CODES.has(error.code) || !this.canRetry()) {
       return this.fail(error.code === "timeout" ? this.timeoutError() : error);
     }
-    const callsMax = error.code === "overloaded" ? Math.max(this.session.callCount / 2, FEW_CALLS) : Infinity;
     this.detach();
     this.rejection = error.message;
     const now = performance.now();
-    if (this.hasWaitLimit() && now >= this.startBy) this.fail(this.lateError());
-    else this.resubmit(callsMax, (now + this.startBy) / 2);
+    if (this.hasWaitLimit() && now >= this.startBy) return this.fail(this.lateError());
+    if (error.code === "overloaded") {
+      this.backoffs++;
+      this.dueAt = (now + this.startBy) / 2;
+      this.calls.addWaiting(this);
+    } else {
+      // The first retry is immediate.
+      setTimeout(() => this.resubmit(), this.backoffs && backoffMs(this.backoffs, RESUBMIT_DELAY_MAX_MS));
+      this.backoffs++;
+    }
   }
 
-  /**
-   * Backs off, and continues to until `latest` while the session has more than `callsMax` calls. A
-   * large batch would otherwise keep the service's backlog full, which shuts out other callers.
-   */
-  resubmit(callsMax, latest) {
-    const { connection } = this.calls;
-    this.backoff ??= new Backoff();
-    setTimeout(() => {
-      const now = performance.now();
-      if (!this.isWanted(now)) return;
-      if (now < latest && connection.session?.callCount > callsMax) this.resubmit(callsMax, latest);
-      else connection.submit(this);
-    }, this.backoff.nextMs(RESUBMIT_DELAY_MAX_MS));
+  resubmit() {
+    if (this.isWanted(performance.now())) this.calls.connection.submit(this);
   }
 
   canRetry() {
@@ -300,9 +299,11 @@ export class Calls {
   #all = new Deadlines((call) => call.fail(call.session ? call.timeoutError() : call.unsentError()));
   #isClosed = false;
   #idleWaiters = [];
+  #waitingLists = null;
 
   constructor(connection) {
     this.connection = connection;
+    connection.onSessionRetired = () => this.#waitingLists?.releaseAll();
   }
 
   start(call, resolve, reject) {
@@ -315,6 +316,7 @@ export class Calls {
     call.resolve = resolve;
     call.reject = reject;
     this.#all.add(call);
+    this.#waitingLists?.onStarted(call);
     if (call.hasWaitLimit()) call.waitTimer = setTimeout(() => call.onWaitLimit(), call.startBy - performance.now());
     this.connection.submit(call);
   }
@@ -338,6 +340,10 @@ export class Calls {
     }
   }
 
+  addWaiting(call) {
+    (this.#waitingLists ??= new WaitingLists(this.#all.items)).add(call);
+  }
+
   failUnsent(error) {
     for (const call of [...this.#all.items]) if (!call.session) call.fail(error);
   }
@@ -355,6 +361,10 @@ export class Calls {
     call.signal?.removeEventListener("abort", call.onAbort);
     call.scope?.delete(call);
     if (call.waitTimer) clearTimeout(call.waitTimer);
+    if (this.#waitingLists) {
+      this.#waitingLists.onEnded(call);
+      if (!this.#all.items.length) this.#waitingLists = null;
+    }
     while (this.#idleWaiters.length && !this.#all.items.length) this.#idleWaiters.pop()();
   }
 }

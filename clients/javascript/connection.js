@@ -44,6 +44,8 @@ export class Connection {
   consumers = new Set();
   /** Why there is no session. */
   lastError = null;
+  /** Called when `session` has become null. */
+  onSessionRetired = null;
   /** Includes those that are connecting or retired. */
   #sessions = new Set();
   /** Calls that wait for a session. */
@@ -258,6 +260,7 @@ export class Connection {
     if (!this.#isClosed) notify(this.#callbacks.onDisconnected, error);
     if (session.hasFailed) this.#skipBroker();
     for (const consumer of this.consumers) consumer.detach();
+    this.onSessionRetired?.();
     this.#connectIfNeeded();
   }
 

@@ -130,3 +130,14 @@ export function decodeOutcome(frame, withHeaders) {
     return new QueenError("invalid_reply", `cannot decode the reply: ${error.message}`);
   }
 }
+
+/** Returns the code and message of a failure if it is a valid `overloaded`, and otherwise null. */
+export function decodeOverloaded(frame) {
+  if (frame.name() !== "overloaded") return null;
+  try {
+    const { error } = JSON.parse(frame.payloadText());
+    return typeof error === "string" ? { code: "overloaded", message: error } : null;
+  } catch {
+    return null;
+  }
+}

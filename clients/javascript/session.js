@@ -115,10 +115,6 @@ export class Session {
     return this.isOpen && !this.#isRetired;
   }
 
-  get callCount() {
-    return this.#pending.size + this.#outbox.length;
-  }
-
   /** Sends a control frame after all earlier frames, and resolves to its result. */
   async execute(frame, id = this.#nextId()) {
     if (this.#isClosed) throw new QueenError("unavailable", `not connected to ${this.host}`);

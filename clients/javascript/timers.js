@@ -29,17 +29,17 @@ export async function waitWhile(condition, signal) {
   while (condition()) await sleep(POLL_INTERVAL_MS, [signal]);
 }
 
-export const backoffMs = (failures) =>
-  (Math.min(BACKOFF_MIN_MS * 2 ** (failures - 1), BACKOFF_MAX_MS) * (1 + Math.random())) / 2;
+export const backoffMs = (failures, maxMs = BACKOFF_MAX_MS) =>
+  (Math.min(BACKOFF_MIN_MS * 2 ** (failures - 1), maxMs) * (1 + Math.random())) / 2;
 
 /** Delays that start at zero, and grow for as long as attempts follow each other closely. */
 export class Backoff {
   #delayMs = 0;
   #lastAt = -Infinity;
 
-  nextMs(maxMs = BACKOFF_MAX_MS) {
+  nextMs() {
     const now = performance.now();
-    const doubledMs = Math.min(Math.max(2 * this.#delayMs, BACKOFF_MIN_MS), maxMs);
+    const doubledMs = Math.min(Math.max(2 * this.#delayMs, BACKOFF_MIN_MS), BACKOFF_MAX_MS);
     this.#delayMs = now - this.#lastAt > BACKOFF_RESET_MS ? 0 : doubledMs;
     this.#lastAt = now;
     return (this.#delayMs * (1 + Math.random())) / 2;

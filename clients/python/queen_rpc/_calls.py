@@ -1,14 +1,15 @@
 """Requests, publishes and listings, from their start to the result or the timeout.
 
 A call is in `Connection.outbox` until a session can take it, and then in `Session.calls` until the
-broker has ended it. After a transient rejection, it is submitted again. It can be running only
-while its `session` is set.
+broker has ended it. After a transient rejection, it is submitted again, in the case of
+`overloaded` from a waiting list. It can be running only while its `session` is set.
 """
 
 from asyncio import Future, Queue
 from contextlib import suppress
 from contextvars import ContextVar
-from math import ceil, inf
+from functools import lru_cache
+from math import ceil
 from time import monotonic
 
 from ._protocol import (
@@ -33,6 +34,7 @@ from ._protocol import (
     fail,
 )
 from ._timers import DeadlineTimer, backoff_s
+from ._waiting_lists import WaitingLists
 
 TIMEOUT_S = 5
 MEMBERS_PER_PAGE = 1000
@@ -41,8 +43,6 @@ TTL_MARGIN_MS = 100
 OUTCOMES = REPLY, ERROR, FAILURE
 # The operation was not executed, and the cause is expected to pass.
 TRANSIENT_CODES = {"owner_moved", "overloaded", "rate_limited", "ephemeral_forward_failed", "ephemeral_unavailable"}
-# A session with at most this many calls is not the cause of `overloaded`.
-FEW_CALLS = 64
 CANCELLED = QueenError("cancelled", "the handler that made this call was cancelled")
 
 # The request whose handler is running, or has started this task.
@@ -76,10 +76,16 @@ def with_trace_context(headers, parent_headers):
     return {**trace, **headers} if "traceparent" in trace else headers
 
 
+@lru_cache(maxsize=16)
+def decode_overloaded(status, body):
+    """The calls of a large batch share one error, which spares the garbage collector."""
+    return decode_outcome(FAILURE, status, b"overloaded", body)[0]
+
+
 class Call:
     """A request. `name` and `body` are encoded already, so the payload may change."""
 
-    __slots__ = ("name", "body", "timeout", "session", "rejection", "backoffs", "options")
+    __slots__ = ("name", "body", "timeout", "session", "rejection", "backoffs", "ticket", "options")
     __slots__ += ("caller", "id", "deadline", "result", "reply_headers", "siblings", "is_nested")
     DEFAULT_TIMEOUT_S = TIMEOUT_S
 
@@ -89,7 +95,7 @@ class Call:
         self.options = options
         self.timeout = None if timeout is None else clamp(timeout)
         self.session = self.rejection = self.siblings = None
-        self.backoffs = 0
+        self.backoffs = self.ticket = 0  # It has a ticket while it is in a waiting list.
 
     def inherit(self, parent):
         """Takes the deadline and the cancellation of a handler. That can belong to another thread,
@@ -156,7 +162,9 @@ class Call:
         self.detach()
 
     def on_data(self, kind, _id, value, name, body):
-        if kind in OUTCOMES:
+        if kind == FAILURE and name == b"overloaded" and self.can_retry():
+            self.on_failure(decode_overloaded(value, body))
+        elif kind in OUTCOMES:
             outcome, self.reply_headers = decode_outcome(kind, value, name, body)
             if kind == FAILURE:
                 self.on_failure(outcome)
@@ -179,28 +187,20 @@ class Call:
     def on_failure(self, error):
         if error.code not in TRANSIENT_CODES or not self.can_retry():
             return self.finish(self.timeout_error() if error.code == "timeout" else error)
-        calls_max = max(len(self.session.calls) // 2, FEW_CALLS) if error.code == "overloaded" else inf
         self.detach()
         self.rejection = error
         if self.options and self.options.is_late():
             return fail(self.result, self.late_error())
-        start_by = min(self.deadline, self.options.start_by) if self.options else self.deadline
-        self.back_off(calls_max, (monotonic() + start_by) / 2)
-
-    def back_off(self, calls_max, latest):
         self.backoffs += 1
-        self.result.get_loop().call_later(backoff_s(self.backoffs), self.resubmit, calls_max, latest)
-
-    def resubmit(self, calls_max, latest):
-        """Waits until `latest` while the session has more than `calls_max` calls. A large batch would
-        otherwise keep the service's backlog full, which shuts out other callers."""
-        connection, now = self.caller.connection, monotonic()
-        if self.result.done() or now >= self.deadline:
-            return
-        if now < latest and connection.session and len(connection.session.calls) > calls_max:
-            self.back_off(calls_max, latest)
+        if error.code == "overloaded":
+            start_by = min(self.deadline, self.options.start_by) if self.options else self.deadline
+            self.caller.add_waiting(self, (monotonic() + start_by) / 2)
         else:
-            connection.submit(self, self.deadline - now)
+            self.result.get_loop().call_later(backoff_s(self.backoffs), self.resubmit)
+
+    def resubmit(self):
+        if not self.result.done() and (timeout := self.deadline - monotonic()) > 0:
+            self.caller.connection.submit(self, timeout)
 
     def can_retry(self):
         return True
@@ -283,6 +283,7 @@ class Caller:
         self.connection = connection
         self.calls = {}  # An ordered set.
         self.timer = DeadlineTimer(self.calls, self.expire)
+        self.waiting_lists = None
 
     def start(self, call):
         call.caller = self
@@ -295,6 +296,8 @@ class Caller:
             call.timeout = call.DEFAULT_TIMEOUT_S
         call.deadline = monotonic() + call.timeout
         self.calls[call] = None
+        if self.waiting_lists:
+            self.waiting_lists.on_started(call)
         if call.options:
             call.start_wait_limit()
         if call.timeout:
@@ -312,6 +315,14 @@ class Caller:
             call.cancel()
         elif self.connection.outbox:
             self.connection.outbox.pop(call, None)
+        if self.waiting_lists:
+            self.waiting_lists.on_ended(call)
+            if not self.calls:
+                self.waiting_lists = None
+
+    def add_waiting(self, call, due_at):
+        self.waiting_lists = self.waiting_lists or WaitingLists(self.calls)
+        self.waiting_lists.add(call, due_at)
 
     def expire(self, call):
         fail(call.result, call.timeout_error() if call.session else call.unsent_error())

@@ -235,6 +235,8 @@ class Connection:
             self.urls.append(self.urls.pop(0))
             if not self.closed_error:
                 self.notify(self.settings.on_disconnected, reason)
+                if self.caller.waiting_lists:
+                    self.caller.waiting_lists.release_all()
                 self.flush()
 
     def notify(self, callback, argument):

@@ -1,0 +1,146 @@
+"""The calls that the broker has rejected with `overloaded`, in one list for each service.
+
+A list lets its service have half as many calls at the broker as it had at the last rejection. A large
+batch would otherwise keep the service's backlog full, which shuts out other callers. Below that limit,
+each call that ends releases one that waits. The backlog can also be full of other clients' calls, so one
+timer for each list releases calls up to the limit, and raises the limit while the broker accepts them.
+
+A call is *due* once half of the time that it had left at its rejection has passed. Calls are released in
+that order, and a due call does not wait for the limit. While the broker rejects calls, each probe sends
+only a few of the due ones.
+"""
+
+from asyncio import TimerHandle, get_running_loop
+from collections import Counter
+from collections.abc import Iterable
+from heapq import heapify, heappop, heappush
+from itertools import count
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from ._timers import BACKOFF_MIN_S, backoff_s
+
+if TYPE_CHECKING:
+    from ._calls import Call
+
+# This many calls are not the cause of `overloaded`.
+FEW_CALLS = 64
+# Each probe doubles a lower limit. A higher one grows slowly, so that a batch leaves room in the default
+# backlog of 10,000 calls.
+MANY_CALLS = 4096
+PROBE_INTERVAL_MAX_S = 0.25
+
+
+class WaitingList:
+    def __init__(self, name: bytes, started: Counter[bytes], backoffs: int) -> None:
+        self.calls: dict[int, Call] = {}  # By ticket.
+        self._name = name
+        self._started = started
+        self._order: list[tuple[float, int]] = []  # A heap of due times and tickets, some of them removed.
+        self._tickets = count(1)
+        self._limit: float = FEW_CALLS
+        self._backoffs = backoffs
+        self._was_rejected = False  # Since the last probe.
+        self._timer: TimerHandle | None = None
+        self._probe_at = inf
+
+    def add(self, call: "Call", due_at: float) -> None:
+        call.ticket = next(self._tickets)
+        self.calls[call.ticket] = call
+        heappush(self._order, (due_at, call.ticket))
+        self._limit = max(self._sent() / 2, FEW_CALLS)
+        self._was_rejected = True
+        if due_at < self._probe_at:
+            self._schedule_probe()
+
+    def on_ended(self, call: "Call") -> None:
+        if call.ticket:
+            del self.calls[call.ticket]
+            if len(self._order) > 2 * len(self.calls):
+                self._order = [entry for entry in self._order if entry[1] in self.calls]
+                heapify(self._order)
+        elif self._sent() < self._limit or self._next_due_at() <= monotonic():
+            self._release()
+
+    def release_all(self) -> None:
+        while self.calls:
+            self._release()
+
+    def stop(self) -> None:
+        if self._timer:
+            self._timer.cancel()
+
+    def probe(self) -> None:
+        if not self._was_rejected and self._sent() < self._limit + 1:
+            self._limit = max(min(2 * self._limit, MANY_CALLS), self._limit + FEW_CALLS)
+        due_left = FEW_CALLS if self._was_rejected else inf
+        self._was_rejected = False
+        self._backoffs += 1
+        self._probe_at = inf
+        while self.calls and self._sent() < self._limit:
+            self._release()
+        now = monotonic()
+        while due_left and self._next_due_at() <= now:
+            self._release()
+            due_left -= 1
+        if self.calls:
+            self._schedule_probe()
+
+    def _sent(self) -> int:
+        return self._started[self._name] - len(self.calls)
+
+    def _next_due_at(self) -> float:
+        while self._order and self._order[0][1] not in self.calls:
+            heappop(self._order)
+        return self._order[0][0] if self._order else inf
+
+    def _release(self) -> None:
+        while self._order:
+            if call := self.calls.pop(heappop(self._order)[1], None):
+                call.ticket = 0
+                call.resubmit()
+                return
+
+    def _schedule_probe(self) -> None:
+        now = monotonic()
+        delay_s = backoff_s(self._backoffs, max_s=PROBE_INTERVAL_MAX_S)
+        delay_s = min(delay_s, max(self._next_due_at() - now, BACKOFF_MIN_S))
+        if now + delay_s < self._probe_at:
+            self.stop()
+            self._probe_at = now + delay_s
+            self._timer = get_running_loop().call_later(delay_s, self.probe)
+
+
+class WaitingLists:
+    """Exists from the first `overloaded` until no call is in progress, so other calls are not counted."""
+
+    def __init__(self, calls: Iterable["Call"]) -> None:
+        self._started = Counter(call.name for call in calls)  # Includes the calls that wait.
+        self._lists: dict[bytes, WaitingList] = {}
+
+    def add(self, call: "Call", due_at: float) -> None:
+        waiting = self._lists.get(call.name)
+        if not (waiting and waiting.calls):
+            if waiting:
+                waiting.stop()
+            waiting = self._lists[call.name] = WaitingList(call.name, self._started, call.backoffs)
+        waiting.add(call, due_at)
+
+    def on_started(self, call: "Call") -> None:
+        self._started[call.name] += 1
+
+    def on_ended(self, call: "Call") -> None:
+        name = call.name
+        self._started[name] -= 1
+        if waiting := self._lists.get(name):
+            waiting.on_ended(call)
+            if not waiting.calls:
+                self._lists.pop(name).stop()
+        if not self._started[name]:
+            del self._started[name]
+
+    def release_all(self) -> None:
+        """For the end of a session, because the limits say nothing about the next broker."""
+        for waiting in self._lists.values():
+            waiting.release_all()

@@ -27,9 +27,7 @@ from ._locks import Lock
 from ._members import CLOSE_TIMEOUT_S, Message, Subscription
 from ._presence import Member, MemberEvent, MemberWatch, member_of
 from ._protocol import (
-    BROADCAST,
     LIBRARY,
-    PART,
     WAIT,
     ApplicationError,
     GapError,
@@ -227,8 +225,8 @@ class Client(DurableQueues):
         the whole stream (60 s). If that is cut short, QueenError follows the parts that have arrived.
         The handler pauses while 256 KiB of its parts are unread.
         """
-        body = request_body(payload, headers, PART | (WAIT if wait_for_responder else 0))
-        return StreamRequest(service, body, timeout, call_options(routing_key, max_wait)).parts(self._connection)
+        options = call_options(routing_key, max_wait)
+        return StreamRequest(service, payload, timeout, headers, wait_for_responder, options).items(self._connection)
 
     def request_many(
         self,
@@ -244,20 +242,7 @@ class Client(DurableQueues):
         The failure of one worker is yielded as a QueenError.
         Raises "no_responders" if there is no such worker, and "timeout" if replies are `missing`.
         """
-        call = BroadcastRequest(service, request_body(payload, headers, BROADCAST), timeout)
-
-        async def replies():
-            self._connection().caller.start(call)
-            # The call ends even if the application keeps the iterator and stops reading it.
-            call.result.add_done_callback(call.on_done)
-            try:
-                while outcome := await call.outcomes.get():
-                    yield outcome[0]
-                await call.result
-            finally:
-                call.result.cancel()
-
-        return replies()
+        return BroadcastRequest(service, payload, timeout, headers).items(self._connection)
 
     def publish(self, topic: str, payload: Any, ttl: float = 60, timeout: float = 5) -> Coroutine[Any, Any, None]:
         """Sends a message to all subscribers, and returns when the broker has accepted it."""

@@ -13,6 +13,7 @@ from math import ceil
 from time import monotonic
 
 from ._protocol import (
+    BROADCAST,
     CALL,
     CANCEL,
     EMPTY_BODY,
@@ -230,8 +231,8 @@ class BroadcastRequest(Call):
 
     __slots__ = ("outcomes", "received", "recipients")
 
-    def __init__(self, service, body, timeout):
-        super().__init__(service, body, timeout)
+    def __init__(self, service, payload, timeout, headers):
+        super().__init__(service, request_body(payload, headers, BROADCAST), timeout)
         self.outcomes = Queue()  # Results of `decode_outcome`, and then None.
         self.received = 0
         self.recipients = None  # Outcomes can precede the broker's count.
@@ -260,6 +261,20 @@ class BroadcastRequest(Call):
         missing = self.recipients - self.received
         message = f"{missing} of {self.recipients} replies from {self.name.decode()!r} are missing"
         return QueenError("timeout", message, missing=missing)
+
+    def can_read_ahead(self):
+        return not self.outcomes.empty()
+
+    async def items(self, get_connection):
+        get_connection().caller.start(self)
+        # The call ends even if the application keeps the iterator and stops reading it.
+        self.result.add_done_callback(self.on_done)
+        try:
+            while outcome := await self.outcomes.get():
+                yield outcome[0]
+            await self.result
+        finally:
+            self.result.cancel()
 
 
 class MembersPage(Call):

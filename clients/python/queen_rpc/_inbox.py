@@ -12,10 +12,12 @@ from time import monotonic
 from typing import Any
 
 from ._loop_thread import FORKED, REPORT_DELAY_S, SIGNAL_CHECK_INTERVAL_S, LoopThread
+from ._members import Subscription
 from ._protocol import GapError, QueenError
 
-# Further items stay in the iterator, which limits them through the broker's flow control.
-READ_AHEAD_ITEMS = 64
+# A switch between threads costs as much as dozens of items. Further items stay in the iterator, which limits
+# them through the broker's flow control. This must leave a subscription room for its `CREDIT_STEP`.
+READ_AHEAD_ITEMS = 256
 # The key of a gap that a reader has put back. It precedes all other items.
 RETURNED_GAP = -1
 TAKEN = object()
@@ -32,6 +34,8 @@ class Inbox:
         self._loop = loop
         self._name = name
         self._source = source
+        if isinstance(source, Subscription):
+            source._read_ahead = self.items
         self._task: asyncio.Task[None] | None = None
         self._is_paused = True  # Whether the source may have items that only `_resume` would fetch.
         self._has_ended = False
@@ -41,6 +45,14 @@ class Inbox:
     def peek(self, deadline: float) -> tuple[int, Any]:
         """Returns the first item with its key in `items`. Raises StopIteration at the end, or TimeoutError."""
         self._loop.check_thread()
+        # Usually the item follows the one found last. It is read first, because items arrive in order.
+        items, position = self.items, self._start + 1
+        item = items.get(position, TAKEN)
+        is_first = item is not TAKEN and position - 1 not in items and RETURNED_GAP not in items
+        # `current_error` makes a system call. The next search finds a fork that has bypassed Python's hooks.
+        if is_first and not self._loop.error:
+            self._start = position
+            return position, item
         waiter = None
         has_waited = False
         try:
@@ -100,6 +112,7 @@ class Inbox:
             while len(self.items) < READ_AHEAD_ITEMS:
                 try:
                     self._add(await anext(self._source))
+                    self._add_waiting()
                 except StopAsyncIteration:
                     self._has_ended = True
                     return
@@ -107,6 +120,13 @@ class Inbox:
                     self._add(error)
         finally:
             self._is_paused = True
+            self._wake()
+
+    def _add_waiting(self) -> None:
+        if isinstance(source := self._source, Subscription) and source._received:
+            messages = source._take_waiting(READ_AHEAD_ITEMS - len(self.items))
+            self.items.update(enumerate(messages, self._end))
+            self._end += len(messages)
             self._wake()
 
     def _add(self, item: Any) -> None:

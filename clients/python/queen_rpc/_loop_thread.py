@@ -16,7 +16,6 @@ FORKED = QueenError("closed", "this belongs to the parent process; open it again
 STALLED = "the client's thread did not respond in time; a handler may be blocking it"
 # A signal that the system delivers to another thread does not interrupt the wait of the main thread.
 SIGNAL_CHECK_INTERVAL_S = 0.2
-END = object()
 # The time that the loop has to report a timeout itself, because its error says more.
 REPORT_DELAY_S = 0.1
 
@@ -138,12 +137,23 @@ class LoopThread:
             if threading.current_thread() is not self.thread and submission.wait(timeout):
                 submission.result()
 
-    def iterate(self, iterator, get_timeout):
-        """Yields the items of an asynchronous generator, and closes it when the caller leaves."""
+    def iterate(self, iterator, can_read_ahead, get_timeout):
+        """Yields the items of an asynchronous generator, and closes it when the caller leaves.
+
+        A switch to the loop costs far more than an item, so each one fetches the items that are waiting.
+        """
         deadline = monotonic() + get_timeout()
         try:
-            while (item := self.run(next_item(iterator), deadline - monotonic())) is not END:
-                yield item
+            while True:
+                items, error = self.run(next_items(iterator, can_read_ahead), deadline - monotonic())
+                for item in items:
+                    if self.error:
+                        raise QueenError(*self.error.args)
+                    yield item
+                if isinstance(error, StopAsyncIteration):
+                    return
+                if error:
+                    raise error
         finally:
             # Does not wait, because the garbage collector can run this in any thread.
             with suppress(QueenError):
@@ -202,8 +212,15 @@ async def cancel_other_tasks():
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def next_item(iterator):
-    return await anext(iterator, END)
+async def next_items(iterator, can_read_ahead):
+    """Returns a list of items, and the exception that has followed them, if any."""
+    items = []
+    try:
+        while not items or can_read_ahead():
+            items.append(await anext(iterator))
+    except Exception as error:
+        return items, error
+    return items, None
 
 
 async def close_generator(generator):

@@ -5,6 +5,7 @@ A `SessionConsumer` is the object that the application holds. It has a `SessionM
 
 import asyncio
 from collections import deque
+from collections.abc import Sized
 from inspect import isawaitable
 from time import monotonic
 from typing import Any, NamedTuple
@@ -210,6 +211,7 @@ class Subscription(SessionConsumer):
         self._gap_callback = on_gap
         self._with_subject = with_subject
         self._received = deque()  # Gaps, and pairs of an encoded payload and subject.
+        self._read_ahead: Sized = ()  # The items that `SyncClient` has taken for its readers, which count as buffered.
         self._readable = asyncio.Event()
         # The latest subscriber, and the latest that is known to have started.
         self._latest = self._source = None
@@ -221,7 +223,7 @@ class Subscription(SessionConsumer):
     async def __anext__(self) -> Any:
         while self._received or not self._is_closed:
             if self._member:
-                self._member.raise_credit(BUFFER_MESSAGES - len(self._received))
+                self._member.raise_credit(BUFFER_MESSAGES - len(self._received) - len(self._read_ahead))
             if not self._received:
                 self._readable.clear()
                 await self._readable.wait()
@@ -252,6 +254,16 @@ class Subscription(SessionConsumer):
             log.warning("cannot decode a message of %r: %r", self._fields["queue"], error)
             return MISSING
 
+    def _take_waiting(self, limit):
+        """Returns up to `limit` messages that precede any gap. Gives no credit."""
+        items, received = [], self._received
+        for _ in range(min(limit, len(received))):
+            if (item := self._take()) is MISSING:
+                received.appendleft(MISSING)
+                break
+            items.append(item)
+        return items
+
     async def _report_gap(self):
         if self._gap_callback is None:
             raise GapError("gap", f"messages of {self._fields['queue']!r} may be missing")
@@ -265,7 +277,8 @@ class Subscription(SessionConsumer):
             raise
 
     def _join(self, session):
-        self._latest = Subscriber(self, session, max(0, BUFFER_MESSAGES - len(self._received)))
+        credit = BUFFER_MESSAGES - len(self._received) - len(self._read_ahead)
+        self._latest = Subscriber(self, session, max(0, credit))
         return self._latest
 
     def _on_joined(self, subscriber):

@@ -6,7 +6,7 @@ from contextlib import aclosing, closing
 from contextvars import copy_context
 from types import AsyncGeneratorType, GeneratorType
 
-from ._calls import Call
+from ._calls import Call, request_body
 from ._handler import call_in_thread
 from ._protocol import (
     CREDIT,
@@ -14,6 +14,7 @@ from ._protocol import (
     END,
     PART,
     REPLY,
+    WAIT,
     ApplicationError,
     QueenError,
     decode_outcome,
@@ -33,16 +34,23 @@ def window_bytes(body):
     return PART_BYTES + len(body[1]) + len(body[2])
 
 
+class Bodies(asyncio.Queue):
+    def peek(self):
+        return self._queue[0] if self._queue else None
+
+
 class StreamRequest(Call):
     """Its `result` is set at the end of the stream, whether or not the application has read it."""
 
-    __slots__ = ("bodies", "has_parts")
+    __slots__ = ("bodies", "has_parts", "consumed_bytes")
     DEFAULT_TIMEOUT_S = STREAM_TIMEOUT_S
 
-    def __init__(self, service, body, timeout, options):
+    def __init__(self, service, payload, timeout, headers, wait_for_responder, options):
+        body = request_body(payload, headers, PART | (WAIT if wait_for_responder else 0))
         super().__init__(service, body, timeout, options)
-        self.bodies = asyncio.Queue()  # Those of the parts, and then None.
+        self.bodies = Bodies()  # Those of the parts, and then None.
         self.has_parts = False
+        self.consumed_bytes = 0  # Since the last credit.
 
     def on_data(self, kind, id, value, name, body):
         if self.result.done():
@@ -71,21 +79,26 @@ class StreamRequest(Call):
             return super().timeout_error()
         return QueenError("timeout", f"the reply from {self.name.decode()!r} did not end in time")
 
-    async def parts(self, get_connection):
+    def can_read_ahead(self):
+        """Whether the next part has arrived, and taking it would not give credit for unread parts."""
+        body = self.bodies.peek()
+        return bool(body) and self.consumed_bytes + window_bytes(body) < CREDIT_BYTES_MIN
+
+    async def items(self, get_connection):
         get_connection().caller.start(self)
         # The call ends even if the application keeps the iterator and stops reading it.
         self.result.add_done_callback(self.on_done)
-        consumed_bytes = 0
         try:
             while body := await self.bodies.get():
                 part, _headers = decode_outcome(REPLY, 0, b"", body)
                 if type(part) is QueenError:
                     raise part
-                consumed_bytes += window_bytes(body)
-                if consumed_bytes >= CREDIT_BYTES_MIN and self.session:
-                    self.session.send_data(CREDIT, self.id, 0, consumed_bytes, b"", EMPTY_BODY)
-                    self.session.flush()
-                    consumed_bytes = 0
+                self.consumed_bytes += window_bytes(body)
+                if self.consumed_bytes >= CREDIT_BYTES_MIN:
+                    if self.session:
+                        self.session.send_data(CREDIT, self.id, 0, self.consumed_bytes, b"", EMPTY_BODY)
+                        self.session.flush()
+                    self.consumed_bytes = 0
                 yield part
             await self.result
         finally:

@@ -15,7 +15,8 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 import queen_rpc
 
-from ._calls import TIMEOUT_S, effective_timeout
+from ._call_options import call_options
+from ._calls import TIMEOUT_S, BroadcastRequest, effective_timeout
 from ._handler import requires_concurrency
 from ._http import TIMEOUT_S as HTTP_TIMEOUT_S
 from ._inbox import RETURNED_GAP, Inbox
@@ -27,7 +28,7 @@ from ._presence import MemberEvent
 from ._protocol import GapError, QueenError, log
 from ._queues import DurableQueues, EphemeralQueues, Object
 from ._signals import stop_signals
-from ._streams import STREAM_TIMEOUT_S
+from ._streams import StreamRequest
 from ._timers import BACKOFF_MAX_S
 from ._transaction import Transaction
 
@@ -192,23 +193,14 @@ class SyncClient:
         max_wait: float | None = None,
     ) -> Generator[Any, None, None]:
         """See `Client.request_stream`."""
-        parts = self._client.request_stream(
-            service,
-            payload,
-            timeout,
-            headers=headers,
-            wait_for_responder=wait_for_responder,
-            routing_key=routing_key,
-            max_wait=max_wait,
-        )
-        return self._loop.iterate(parts, lambda: effective_timeout(timeout, STREAM_TIMEOUT_S))
+        options = call_options(routing_key, max_wait)
+        return self._iterate(StreamRequest(service, payload, timeout, headers, wait_for_responder, options), timeout)
 
     def request_many(
         self, service: str, payload: Any, timeout: float | None = None, *, headers: Mapping[str, str] | None = None
     ) -> Generator[Any, None, None]:
         """See `Client.request_many`."""
-        replies = self._client.request_many(service, payload, timeout, headers=headers)
-        return self._loop.iterate(replies, lambda: effective_timeout(timeout, TIMEOUT_S))
+        return self._iterate(BroadcastRequest(service, payload, timeout, headers), timeout)
 
     def publish(self, topic: str, payload: Any, ttl: float = 60, timeout: float = 5) -> None:
         """See `Client.publish`."""
@@ -300,6 +292,11 @@ class SyncClient:
 
     def __exit__(self, *_exception) -> None:
         self.close()
+
+    def _iterate(self, call, timeout):
+        items = call.items(self._client._connection)
+        default_s = call.DEFAULT_TIMEOUT_S
+        return self._loop.iterate(items, call.can_read_ahead, lambda: effective_timeout(timeout, default_s))
 
     def _restart(self):
         self._loop.abandon()
@@ -448,6 +445,7 @@ class Feed(Generic[Item]):
         self._source = source
         self._on_gap = on_gap
         self._inbox = Inbox(self._loop, name, source)
+        self._peek = self._inbox.peek
         self._feeds.add(self)
 
     def __iter__(self: AnyFeed) -> AnyFeed:
@@ -485,9 +483,6 @@ class Feed(Generic[Item]):
 
     __next__ = next  # A method that called `next` could be interrupted after that call.
 
-    def _peek(self, deadline):
-        return self._inbox.peek(deadline)
-
     def close(self) -> None:
         """Stops receiving. Does nothing in a forked process."""
         self._feeds.discard(self)
@@ -511,6 +506,7 @@ class SyncMemberWatch(Feed[MemberEvent]):
         super().__init__(client, name, watch)
         self._members = {}  # By id. Those of `watch` include the events in the inbox.
         self._applying = threading.RLock()
+        self._peek = self._peek_event
 
     @property
     def members(self) -> "list[queen_rpc.Member]":
@@ -519,8 +515,8 @@ class SyncMemberWatch(Feed[MemberEvent]):
             raise QueenError(*FORKED.args)
         return list(self._members.values())
 
-    def _peek(self, deadline):
-        key, event = super()._peek(deadline)
+    def _peek_event(self, deadline):
+        key, event = self._inbox.peek(deadline)
         if self._source._changes._closing:
             raise StopIteration
         # The lock keeps a slow reader from applying an event after later ones.

@@ -395,7 +395,7 @@ def test_subscription_that_is_not_read_stays_bounded(client):
     news = client.subscribe("news")
     receive(client, news, range(500))
     assert news.next(LONG) == 0
-    assert len(news._source._received) > 400
+    assert len(news._source._received) > 200
 
 
 def test_members_of_a_watch_are_those_of_the_last_event_that_was_read(client):

@@ -209,6 +209,12 @@ fn python_defaults_suit_a_production_worker() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
+fn large_batches_need_few_timers_and_thread_switches() {
+    pytest(&["tests/clients/rpc/test_waiting_lists.py", "tests/clients/rpc/test_read_ahead.py"]);
+}
+
+#[test]
 #[ignore = "slow; needs python"]
 fn python_web_servers_call_and_listen() {
     pytest(&["tests/clients/rpc/test_servers.py"]);

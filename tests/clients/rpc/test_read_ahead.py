@@ -1,0 +1,119 @@
+"""Tests that the iterators of SyncClient fetch waiting items together, without weakening flow control."""
+
+import asyncio
+
+import pytest
+from queen_rpc import ApplicationError, GapError, QueenError
+from queen_rpc._members import BUFFER_MESSAGES
+from queen_rpc._streams import CREDIT_BYTES_MIN
+from test_sync_client import LONG, eventually, fixtures, receive
+
+queen_url, client = fixtures["queen_url"], fixtures["client"]
+
+
+def count_switches(client, monkeypatch):
+    """Returns a list that gets an entry whenever a reader wakes the client's thread."""
+    switches, loop = [], client._loop.loop
+    wake = loop.call_soon_threadsafe
+    monkeypatch.setattr(loop, "call_soon_threadsafe", lambda *arguments: switches.append(1) or wake(*arguments))
+    return switches
+
+
+def only_call(client):
+    (call,) = client._client._connections[client._loop.loop].caller.calls
+    return call
+
+
+def test_waiting_messages_share_a_switch(client, monkeypatch):
+    news = client.subscribe("news")
+    receive(client, news, range(500))
+    assert news.next(LONG) == 0
+    eventually(lambda: len(news._inbox.items) >= 255)
+    switches = count_switches(client, monkeypatch)
+    assert [news.next(LONG) for _ in range(255)] == list(range(1, 256))
+    assert not switches
+    assert [news.next(LONG) for _ in range(244)] == list(range(256, 500))
+
+
+def test_message_that_cannot_be_decoded_is_a_gap_in_its_place(client):
+    async def add():
+        for text in b"1", b"2", b"{", b"3":
+            news._source._add((text, b""))
+
+    news = client.subscribe("news")
+    client._loop.run(add())
+    assert [news.next(LONG), news.next(LONG)] == [1, 2]
+    with pytest.raises(GapError):
+        news.next(LONG)
+    assert news.next(LONG) == 3
+
+
+def test_messages_that_were_read_ahead_count_as_buffered(client):
+    async def publish():
+        await asyncio.gather(*(client._client.publish("news", number, timeout=LONG) for number in range(2000)))
+
+    async def outstanding():
+        return news._source._member.credit + len(news._source._received) + len(news._inbox.items)
+
+    news = client.subscribe("news")
+    client._loop.run(publish())
+    for number in range(2000):
+        assert news.next(LONG) == number
+        if number % 50 == 0:
+            assert client._loop.run(outstanding()) <= BUFFER_MESSAGES
+
+
+def test_waiting_parts_share_a_switch_and_precede_the_error(client, monkeypatch):
+    async def count(limit):
+        yield 0
+        await started.wait()
+        for number in range(1, limit):
+            yield number
+        raise ApplicationError("broken", "no more")
+
+    started = asyncio.Event()
+    client.serve("q", count, concurrency=1)
+    parts = client.request_stream("q", 600, LONG)
+    assert next(parts) == 0
+    call = only_call(client)
+    client._loop.call_soon(started.set)
+    eventually(call.result.done)
+    switches = count_switches(client, monkeypatch)
+    assert [next(parts) for _ in range(599)] == list(range(1, 600))
+    with pytest.raises(QueenError, match="no more"):
+        next(parts)
+    assert len(switches) < 10
+
+
+def test_parts_that_were_read_ahead_get_no_credit(client):
+    async def endless(_):
+        while True:
+            yield bytes(1000)
+
+    client.serve("q", endless, concurrency=1)
+    parts = client.request_stream("q", None, LONG)
+    next(parts)
+    call = only_call(client)
+    eventually(lambda: call.bodies.qsize() > 100)
+    for _ in range(CREDIT_BYTES_MIN // 1256 - 1):
+        next(parts)
+    assert call.consumed_bytes > CREDIT_BYTES_MIN - 1256
+    parts.close()
+
+
+def test_waiting_replies_of_a_broadcast_share_a_switch(client, monkeypatch):
+    async def reply(_):
+        await started.wait()
+
+    started = asyncio.Event()
+    client.serve("q", lambda _: None, concurrency=1, broadcast=True, blocking=False)
+    for _ in range(20):
+        client.serve("q", reply, concurrency=1, broadcast=True)
+    replies = client.request_many("q", None, LONG)
+    next(replies)
+    call = only_call(client)
+    client._loop.call_soon(started.set)
+    eventually(call.result.done)
+    switches = count_switches(client, monkeypatch)
+    assert len(list(replies)) == 20
+    assert len(switches) < 5

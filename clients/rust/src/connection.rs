@@ -194,6 +194,7 @@ impl Connection {
         if self.shared.retire() {
             (self.on_event)(Event::Retired);
         }
+        self.shared.release_waiting_calls();
         self.shared.notify_members();
     }
 

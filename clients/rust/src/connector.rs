@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom;
 use serde_json::json;
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{broadcast, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::connection::{Event, Opened};
+use crate::error::is_overloaded;
 use crate::outbox::Outgoing;
 use crate::session::{Call, Session};
 use crate::tokens::Renewal;
 use crate::transport::{Broker, Credentials, without_credentials};
+use crate::waiting_lists::{Rejected, ServiceKey};
 use crate::{Callback, Error, Options, connection};
 use queen_wire::UNSUPPORTED_VERSION;
 
@@ -130,7 +132,8 @@ impl Connector {
         attempt: impl Fn(Arc<Session>) -> F,
     ) -> Result<T, Error> {
         let start_by = call.options.start_by.filter(|start_by| *start_by < call.deadline);
-        match self.retry(start_by.unwrap_or(call.deadline), attempt).await {
+        let service = Some(&*call.content.name);
+        match self.retry(service, start_by.unwrap_or(call.deadline), attempt).await {
             Err(Error::Unavailable(_)) if start_by.is_some() && self.state().session.is_some() => {
                 Err(Error::ServiceOverloaded)
             }
@@ -139,12 +142,15 @@ impl Connector {
     }
 
     /// Repeats an operation until it is executed, fails permanently or reaches its deadline.
+    /// After `overloaded`, it waits in the list of its `service`.
     pub(crate) async fn retry<T, F: Future<Output = Result<T, Error>>>(
         self: &Arc<Self>,
+        service: Option<&str>,
         deadline: Instant,
         attempt: impl Fn(Arc<Session>) -> F,
     ) -> Result<T, Error> {
         let mut backoff = Backoff::default();
+        let mut backoffs = 0;
         let mut reason = None;
         loop {
             let current = self.state().session.clone();
@@ -163,7 +169,12 @@ impl Connector {
                 Err(Error::Unavailable(latest)) => reason = Some(latest),
                 outcome => return outcome,
             }
-            self.back_off(&mut backoff, deadline).await;
+            let full_service = service.filter(|_| reason.as_deref().is_some_and(is_overloaded));
+            match full_service.and_then(|service| self.add_waiting(service, deadline, backoffs)) {
+                Some(released) => _ = timeout_at(deadline, released).await,
+                None => sleep_until(backoff.next_attempt().min(deadline)).await,
+            }
+            backoffs += 1;
             if Instant::now() >= deadline {
                 break;
             }
@@ -171,19 +182,15 @@ impl Connector {
         Err(Error::Unavailable(reason.unwrap_or_else(|| "cannot connect in time".to_owned())))
     }
 
-    /// After `overloaded`, this also waits for the session's other calls, for up to half of the time
-    /// left. A large batch would otherwise keep the backlog full, which shuts out other callers.
-    async fn back_off(&self, backoff: &mut Backoff, deadline: Instant) {
-        let session = || self.state().session.clone();
-        let calls_max = session().and_then(|session| session.0.state().retry_calls_max);
-        let latest = deadline - (deadline - Instant::now()) / 2;
-        loop {
-            sleep_until(backoff.next_attempt().min(deadline)).await;
-            let calls = session().map_or(0, |session| session.call_count());
-            if calls_max.is_none_or(|calls_max| calls <= calls_max) || Instant::now() >= latest {
-                return;
-            }
-        }
+    fn add_waiting(
+        &self,
+        service: &str,
+        deadline: Instant,
+        backoffs: u32,
+    ) -> Option<oneshot::Receiver<()>> {
+        let session = self.state().session.clone()?;
+        let due_at = deadline - (deadline - Instant::now()) / 2;
+        session.add_waiting(&Rejected { service: ServiceKey::new(service), due_at, backoffs })
     }
 
     /// Returns the current session, or the result of the next attempt to open one.

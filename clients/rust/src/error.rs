@@ -94,6 +94,11 @@ impl Error {
     }
 }
 
+/// Whether [`Error::of_broker`] has made this reason of [`Error::Unavailable`] from `overloaded`.
+pub(crate) fn is_overloaded(reason: &str) -> bool {
+    reason.starts_with("overloaded: ")
+}
+
 /// An error that a handler returns to its caller. Any type with `Display` converts into one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandlerError {

@@ -50,6 +50,7 @@ mod stream;
 mod subscription;
 mod tokens;
 mod transport;
+mod waiting_lists;
 mod websocket;
 mod worker;
 

@@ -179,7 +179,7 @@ impl Client {
         let mut frame = json!({"op": "members", "queue": name, "limit": PAGE_MEMBERS});
         loop {
             let attempt = |session: Arc<Session>| session.execute(frame.clone());
-            let page = self.connector.retry(Instant::now() + RETRY_TIMEOUT, attempt).await?;
+            let page = self.connector.retry(None, Instant::now() + RETRY_TIMEOUT, attempt).await?;
             let page: Page = serde_json::from_slice(&page.payload).map_err(Error::invalid)?;
             members.extend(page.members);
             match page.next {

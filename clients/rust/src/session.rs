@@ -20,13 +20,11 @@ use crate::data::{CALL, CANCEL, CREDIT, Content, FAILURE, Frame, Header, OPTIONS
 use crate::heartbeat::Heartbeat;
 use crate::outbox::{Outbox, Outgoing};
 use crate::parent::Cancellation;
+use crate::waiting_lists::{Rejected, ServiceKey, WaitingLists};
 use crate::{DURATION_MAX, Error};
 
 /// For control frames. A broker needs up to 5 s to report a frozen peer.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A session with at most this many calls is not the cause of `overloaded`.
-const FEW_CALLS: usize = 64;
 
 /// Receives a member's frames. Runs on the connection's task, without the session's lock.
 type Deliver = Arc<dyn Fn(Frame) + Send + Sync>;
@@ -57,6 +55,7 @@ impl Waiter {
 
 /// A frame that awaits its outcome.
 struct Pending {
+    service: ServiceKey,
     position: u64,
     deadline: Instant,
     waiter: Waiter,
@@ -95,8 +94,7 @@ pub(crate) struct State {
     pub(crate) windows: HashMap<(u32, u32), Arc<Window>>,
     /// No deadline in `pending` is earlier, so one timer serves all calls.
     next_expiry: Option<Instant>,
-    /// Set if the latest failure was `overloaded`. Retries then wait until there are this few calls.
-    pub(crate) retry_calls_max: Option<usize>,
+    waiting_lists: WaitingLists,
     is_retired: bool,
     pub(crate) is_closed: bool,
     pub(crate) is_dropped: bool,
@@ -130,10 +128,9 @@ impl Drop for CancelGuard {
         let Some(id) = self.id else { return };
         let shared = &self.session.0;
         let mut state = shared.state();
-        if let Some(pending) = state.pending.remove(&id)
-            && !state.outbox.withdraw(pending.position)
-            && self.is_call
-        {
+        let Some(pending) = state.pending.remove(&id) else { return };
+        state.waiting_lists.on_ended(pending.service);
+        if !state.outbox.withdraw(pending.position) && self.is_call {
             let header = Header { kind: CANCEL, id, ..Header::default() };
             shared.push(&mut state, Outgoing::data(header, Arc::default()));
         }
@@ -179,8 +176,20 @@ impl Session {
         Ok(CancelGuard { session: self, id: Some(id), is_call: true })
     }
 
-    pub(crate) fn call_count(&self) -> usize {
-        self.0.state().pending.len()
+    /// Returns a future that completes when the call is to be sent again, unless the session is
+    /// retired.
+    pub(crate) fn add_waiting(&self, call: &Rejected) -> Option<oneshot::Receiver<()>> {
+        let state = &mut *self.0.state();
+        if state.is_retired {
+            return None;
+        }
+        let next_probe = state.waiting_lists.next_probe;
+        let sent = state.pending.values().map(|pending| pending.service);
+        let released = state.waiting_lists.add(call, sent, Instant::now());
+        if state.waiting_lists.next_probe != next_probe {
+            self.0.has_earlier_deadline.notify_one();
+        }
+        Some(released)
     }
 
     /// Queues a control frame at once, and returns a future of its result.
@@ -314,8 +323,13 @@ impl Shared {
             return Err(not_sent());
         }
         state.outbox.check(&frame)?;
+        let service = match &frame {
+            Outgoing::Data { content, .. } => ServiceKey::new(&content.name),
+            _ => ServiceKey::default(),
+        };
         let position = self.push(state, frame);
-        state.pending.insert(id, Pending { position, deadline, waiter });
+        state.waiting_lists.on_sent(service);
+        state.pending.insert(id, Pending { service, position, deadline, waiter });
         if state.next_expiry.is_none_or(|next_expiry| deadline < next_expiry) {
             state.next_expiry = Some(deadline);
             self.has_earlier_deadline.notify_one();
@@ -334,9 +348,10 @@ impl Shared {
             return;
         }
         let Some(pending) = state.pending.remove(&frame.header.id) else { return };
-        if frame.header.kind == FAILURE {
-            let is_overloaded = frame.content.name == "overloaded";
-            state.retry_calls_max = is_overloaded.then(|| FEW_CALLS.max(state.pending.len() / 2));
+        if frame.header.kind == FAILURE && frame.content.name == "overloaded" {
+            state.waiting_lists.on_rejected(pending.service);
+        } else {
+            state.waiting_lists.on_ended(pending.service);
         }
         drop(state);
         pending.waiter.end(Ok(frame));
@@ -374,6 +389,11 @@ impl Shared {
         !mem::replace(&mut self.state().is_retired, true)
     }
 
+    /// For a retired session, because its limits say nothing about the next broker.
+    pub(crate) fn release_waiting_calls(&self) {
+        self.state().waiting_lists = WaitingLists::default();
+    }
+
     /// Tells the members to move. They remain, because their last deliveries may still arrive.
     pub(crate) fn notify_members(&self) {
         for member in self.state().members.values_mut() {
@@ -381,16 +401,20 @@ impl Shared {
         }
     }
 
-    /// Fails the frames whose deadline has passed, and returns when to call it again.
+    /// Fails the frames whose deadline has passed, probes full services, and returns when to call
+    /// it again.
     pub(crate) fn expire(&self, now: Instant) -> Instant {
         let state = &mut *self.state();
         if state.next_expiry.is_some_and(|next_expiry| next_expiry <= now) {
             for (_, pending) in state.pending.extract_if(|_, pending| pending.deadline <= now) {
+                state.waiting_lists.on_ended(pending.service);
                 pending.fail(&mut state.outbox, Error::Timeout);
             }
             state.next_expiry = state.pending.values().map(|pending| pending.deadline).min();
         }
-        state.next_expiry.unwrap_or(now + DURATION_MAX)
+        state.waiting_lists.probe(now);
+        let times = state.next_expiry.into_iter().chain(state.waiting_lists.next_probe);
+        times.min().unwrap_or(now + DURATION_MAX)
     }
 
     /// Fails the pending frames of a closed session, cancels its handlers and removes its members.

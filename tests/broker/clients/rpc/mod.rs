@@ -19,6 +19,7 @@ mod slots;
 mod streams;
 mod topics;
 mod values;
+mod waiting_lists;
 
 use std::sync::Arc;
 

@@ -36,6 +36,19 @@ pub(super) struct Client {
     http: HttpClient,
 }
 
+/// A request that has failed.
+pub(super) struct Failure {
+    pub error: CliError,
+    /// The request had no effect, and can only succeed if it is smaller.
+    pub is_too_large: bool,
+}
+
+impl<E: Into<CliError>> From<E> for Failure {
+    fn from(error: E) -> Failure {
+        Failure { error: error.into(), is_too_large: false }
+    }
+}
+
 /// Escapes a path segment or query value.
 pub(super) fn escape(text: &str) -> PercentEncode<'_> {
     utf8_percent_encode(text, NON_ALPHANUMERIC)
@@ -213,7 +226,19 @@ impl Client {
         path: &str,
         body: impl ToString,
     ) -> CliResult<T> {
-        let response = self.send(method, path, body.to_string())?;
+        self.try_call(method, path, body.to_string()).map_err(|failure| failure.error)
+    }
+
+    /// Like [`Self::call`], for a request that can be split.
+    pub(super) fn try_call<T: DeserializeOwned>(
+        &self,
+        method: &str,
+        path: &str,
+        body: String,
+    ) -> Result<T, Failure> {
+        let mut response = self.open(method, path, body, "*/*")?;
+        let response =
+            if response.status() == 204 { "{}".to_owned() } else { self.read(&mut response)? };
         print_warnings(&response);
         Ok(serde_json::from_str(&response)?)
     }
@@ -224,14 +249,10 @@ impl Client {
         path: &str,
         body: String,
     ) -> CliResult<impl Iterator<Item = CliResult<String>>> {
-        let response = self.open("POST", path, body, "text/event-stream")?;
+        let response =
+            self.open("POST", path, body, "text/event-stream").map_err(|failure| failure.error)?;
         let lines = BufReader::new(response.into_body().into_reader()).lines();
         Ok(lines.map(|line| line.map_err(|error| self.unreachable(error))))
-    }
-
-    fn send(&self, method: &str, path: &str, body: String) -> CliResult<String> {
-        let mut response = self.open(method, path, body, "*/*")?;
-        if response.status() == 204 { Ok("{}".to_owned()) } else { self.read(&mut response) }
     }
 
     fn read(&self, response: &mut Response<Body>) -> CliResult<String> {
@@ -252,7 +273,7 @@ impl Client {
         path: &str,
         body: String,
         accept: &str,
-    ) -> CliResult<Response<Body>> {
+    ) -> Result<Response<Body>, Failure> {
         let url = self.url.as_str();
         let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
         let mut request =
@@ -281,7 +302,13 @@ impl Client {
             502..=504 => CliError::Unavailable,
             _ => CliError::Failed,
         };
-        Err(broker_error(kind, &self.read(&mut response)?, response.status()))
+        let text = self.read(&mut response)?;
+        let body = serde_json::from_str(&text).unwrap_or(RawValue::NULL);
+        Err(Failure {
+            error: broker_error(kind, &text, response.status()),
+            is_too_large: response.status() == 413
+                || json::decode(body, "/permanent") == Some(true),
+        })
     }
 }
 

@@ -16,28 +16,37 @@ const BATCH_BYTES: usize = 1 << 20;
 /// How long a batch waits for more lines. A fast writer refills the pipe within this time.
 const LINGER: Duration = Duration::from_millis(5);
 
+#[derive(Default)]
+pub(super) struct Batch {
+    pub payloads: Vec<Json>,
+    /// The line of each payload, counted from 1.
+    pub line_numbers: Vec<u64>,
+}
+
 pub(super) struct JsonLines<'a> {
     input: BufReader<Input<'a>>,
     /// The start of a line whose end has not arrived.
     line: Vec<u8>,
     line_number: u64,
+    line_bytes_max: usize,
     is_ended: bool,
 }
 
 impl JsonLines<'_> {
-    pub(super) fn new(signals: &Signals) -> JsonLines<'_> {
+    /// `line_bytes_max` is the broker's limit for a request body.
+    pub(super) fn new(signals: &Signals, line_bytes_max: usize) -> JsonLines<'_> {
         let input = BufReader::with_capacity(BATCH_BYTES, Input(signals));
-        JsonLines { input, line: Vec::new(), line_number: 0, is_ended: false }
+        JsonLines { input, line: Vec::new(), line_number: 0, line_bytes_max, is_ended: false }
     }
 
     /// Waits for a payload, and adds the following ones until the batch is full or the input
     /// pauses, even within a line. Returns `None` at the end of the input.
-    pub(super) fn next_batch(&mut self) -> CliResult<Option<Vec<Json>>> {
-        let mut batch = Vec::new();
+    pub(super) fn next_batch(&mut self) -> CliResult<Option<Batch>> {
+        let mut batch = Batch::default();
         let mut bytes = 0;
         let mut send_at = None;
-        while !self.is_ended && batch.len() < BATCH_MESSAGES && bytes < BATCH_BYTES {
-            if !batch.is_empty() && self.input.buffer().is_empty() {
+        while !self.is_ended && batch.payloads.len() < BATCH_MESSAGES && bytes < BATCH_BYTES {
+            if !batch.payloads.is_empty() && self.input.buffer().is_empty() {
                 let send_at = send_at.get_or_insert_with(|| Instant::now() + LINGER);
                 let linger = send_at.saturating_duration_since(Instant::now());
                 if !poll_once(io::stdin(), PollFlags::IN, linger)? {
@@ -46,16 +55,25 @@ impl JsonLines<'_> {
             }
             if let Some(payload) = self.read_once()? {
                 bytes += payload.get().len();
-                batch.push(payload);
+                batch.payloads.push(payload);
+                batch.line_numbers.push(self.line_number);
             }
         }
-        Ok((!batch.is_empty()).then_some(batch))
+        Ok((!batch.payloads.is_empty()).then_some(batch))
     }
 
     /// Makes at most one `read` call. Returns a payload if a line is complete and not blank.
     fn read_once(&mut self) -> CliResult<Option<Json>> {
         let count = self.input.fill_buf()?.read_until(b'\n', &mut self.line)?;
         self.input.consume(count);
+        if self.line.len() > self.line_bytes_max {
+            return Err(CliError::Usage(format!(
+                "line {} is too large: the limit is {} bytes; shorten it, or raise the broker's \
+                 QUEEN_MAX_BODY_BYTES",
+                self.line_number + 1,
+                self.line_bytes_max
+            )));
+        }
         self.is_ended = count == 0;
         if !self.is_ended && !self.line.ends_with(b"\n") {
             return Ok(None);

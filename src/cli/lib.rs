@@ -24,6 +24,7 @@ mod lookup;
 mod messages;
 mod output;
 mod pop;
+mod producer;
 mod queues;
 mod request_reply;
 mod services;

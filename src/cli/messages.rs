@@ -1,7 +1,6 @@
 //! The `push`, `publish`, `tail` and `subscribe` commands. Payloads pass through as text, so numbers
 //! and key order are preserved. `pop` and `bench` share their `Client` methods.
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::iter::zip;
 use std::thread;
@@ -16,8 +15,8 @@ use serde_json::{Value, json};
 
 use super::args::{PublishArgs, PushArgs, TailArgs};
 use super::client::{Client, escape, register};
-use super::input::JsonLines;
 use super::json::elements;
+use super::producer::{Destination, Producer, send_input};
 use super::signals::Signals;
 use super::{CliError, CliResult, lookup, output};
 
@@ -34,47 +33,11 @@ pub(super) struct Popped {
     pub messages: Vec<Message>,
 }
 
-/// Where a message goes within its queue.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Destination<'a> {
-    Partition(&'a str),
-    /// The current subscribers of a topic. The message is not stored.
-    Subscribers,
-}
-
 pub(super) fn field<'a>(message: &'a Message, name: &str) -> &'a RawValue {
     message.get(name).map_or(RawValue::NULL, |value| value)
 }
 
 impl Client {
-    /// Returns the number of messages that the broker has only spooled.
-    pub(super) fn push(
-        &self,
-        queue: &str,
-        destination: Destination<'_>,
-        payloads: &[Box<RawValue>],
-    ) -> CliResult<usize> {
-        let target = match destination {
-            Destination::Partition(name) => {
-                format!(r#""queue":{},"partition":{},"#, json!(queue), json!(name))
-            }
-            Destination::Subscribers => format!(r#""queue":{},"publish":true,"#, json!(queue)),
-        };
-        let items = |prefix: &str| {
-            Vec::from_iter(
-                payloads.iter().map(|payload| format!(r#"{{{prefix}"payload":{payload}}}"#)),
-            )
-            .join(",")
-        };
-        let response: CliResult<Value> =
-            if self.options.ephemeral || destination == Destination::Subscribers {
-                self.post("ephemeral/push", format!(r#"{{{target}"messages":[{}]}}"#, items("")))
-            } else {
-                self.post("push", format!(r#"{{"items":[{}]}}"#, items(&target)))
-            };
-        Ok(elements(&response?).iter().filter(|result| result["status"] == "buffered").count())
-    }
-
     pub(super) fn pop(
         &self,
         queue: &str,
@@ -149,53 +112,14 @@ impl Client {
 }
 
 pub(super) fn push(client: &Client, args: &PushArgs, signals: &Signals) -> CliResult {
-    let destination = Destination::Partition(&args.partition);
-    send_input(client, &args.queue, destination, args.payload.as_slice(), signals)
+    let producer = Producer::new(client, &args.queue, Destination::Partition(&args.partition));
+    send_input(&producer, args.payload.as_ref(), signals)
 }
 
 pub(super) fn publish(client: &Client, args: &PublishArgs, signals: &Signals) -> CliResult {
     warn_about_wildcard(&args.topic);
-    send_input(client, &args.topic, Destination::Subscribers, args.payload.as_slice(), signals)
-}
-
-/// Sends `payloads` or, if there are none, the lines of standard input.
-fn send_input(
-    client: &Client,
-    queue: &str,
-    destination: Destination<'_>,
-    payloads: &[Box<RawValue>],
-    signals: &Signals,
-) -> CliResult {
-    let progress = output::progress("{spinner} {human_pos} messages, {per_sec}", 0);
-    let spooled = Cell::new(0);
-    let send = |batch: &[Box<RawValue>]| -> CliResult {
-        signals.check()?;
-        let count = client.push(queue, destination, batch)?;
-        spooled.set(spooled.get() + count as u64);
-        progress.inc(batch.len() as u64);
-        Ok(())
-    };
-    let result = if payloads.is_empty() { send_lines(signals, send) } else { send(payloads) };
-    // After an error, the count shows where to resume.
-    let sent = progress.position();
-    drop(progress);
-    if spooled.get() > 0 {
-        let messages = output::count(spooled.get(), "message");
-        output::warn(format!(
-            "warning: the broker spooled {messages}, which consumers cannot see yet; see `queen status`"
-        ));
-    }
-    let verb = if destination == Destination::Subscribers { "Published" } else { "Pushed" };
-    let sentence = format!("{verb} {} to {queue}.", output::count(sent, "message"));
-    result.and(output::result(&client.options, &json!({verb.to_lowercase(): sent}), &sentence))
-}
-
-fn send_lines(signals: &Signals, send: impl Fn(&[Box<RawValue>]) -> CliResult) -> CliResult {
-    let mut lines = JsonLines::new(signals);
-    while let Some(batch) = lines.next_batch()? {
-        send(&batch)?;
-    }
-    Ok(())
+    let producer = Producer::new(client, &args.topic, Destination::Subscribers);
+    send_input(&producer, args.payload.as_ref(), signals)
 }
 
 pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {

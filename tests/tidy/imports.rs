@@ -42,7 +42,7 @@ const CLI_LAYERS: &[&str] = &[
     "groups",
     "admin backup bench connections cpus pop request_reply services status token top",
     "queues messages",
-    "lookup",
+    "lookup producer",
     "activity backup_database",
     "bridge client listing",
     "backup_tools input output",

@@ -6,7 +6,7 @@ use super::TIMEOUT;
 use super::measurements::Failure;
 use super::worker::{Worker, sleep_towards};
 use crate::client::Client;
-use crate::messages::Destination;
+use crate::producer::{Destination, Producer};
 use crate::{CliError, CliResult};
 
 const GROUP: &str = "bench";
@@ -41,7 +41,8 @@ fn transfer_batch(
         sleep_towards(due);
     }
     let started = if args.rate.is_some() { due } else { Instant::now() };
-    client.push(queue, Destination::Partition("Default"), &batch)?;
+    let producer = Producer::new(client, queue, Destination::Partition("Default"));
+    producer.send(&batch).map_err(|failure| failure.error)?;
     worker.measurements.latencies_us[0] += started.elapsed().as_micros() as u64;
     let mut expected = &batch[..];
     while !expected.is_empty() {

@@ -20,6 +20,7 @@ use queen_metrics::lock;
 use queen_types::{PauseTarget, Role};
 
 #[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 struct Health {
     /// `healthy`, `paused`, `degraded` or `stopping`.
     status: &'static str,
@@ -32,6 +33,8 @@ struct Health {
     reason: Option<String>,
     engine: &'static str,
     version: &'static str,
+    /// The limit of a request body, `QUEEN_MAX_BODY_BYTES`.
+    max_body_bytes: u64,
     /// Messages in the spool, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     buffered: Option<u64>,
@@ -160,6 +163,7 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
         reason,
         engine: "queen",
         version: env!("CARGO_PKG_VERSION"),
+        max_body_bytes: broker.max_body_bytes,
         buffered: Some(broker.status.spooled().0).filter(|&count| count > 0),
         paused: is_paused.then_some(paused),
         stalled: stalled_threads(broker),

@@ -55,6 +55,7 @@ pub(crate) struct BrokerView<'a> {
     /// This core's links to the other brokers.
     pub(crate) owner_client: &'a OwnerClient,
     pub(crate) is_stopping: bool,
+    pub(crate) max_body_bytes: u64,
 }
 
 impl BrokerState {

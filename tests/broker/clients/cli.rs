@@ -428,7 +428,8 @@ fn failed_output_and_oversized_input() {
     let database = Database::create();
     let broker = on_database(&database).set("QUEEN_MAX_BODY_BYTES", 1 << 20).start();
     let shell = Shell::at(&broker);
-    let oversized = json!("x".repeat(16 << 20));
+    // The line is within the limit, but its request is not.
+    let oversized = json!("x".repeat((1 << 20) - 10));
     shell.run(&[(&format!("push q < {oversized}"), 2, "413")]);
     for queue in ["q", "q -e"] {
         let mut closed = shell.spawn(&format!("pop {queue} --wait 60s"));

@@ -8,6 +8,7 @@ mod cli_bench;
 mod cli_calls;
 mod cli_input;
 mod cli_kills;
+mod cli_limits;
 mod cli_operations;
 mod cli_options;
 mod cli_pop;

@@ -67,8 +67,8 @@ parse_errors! {
          Connection headers";
     /// RFC 9110 section 15.5.9.
     REQUEST_TIMEOUT = 408 "request_timeout" "timed out reading the request";
-    /// RFC 9110 section 15.5.14.
-    BODY_TOO_LARGE = 413 "body_too_large" "the request body exceeds the configured size limit";
+    /// RFC 9110 section 15.5.14. The server adds the limit to the text.
+    BODY_TOO_LARGE = 413 "body_too_large" "the request body is too large";
     /// RFC 9110 section 15.5.18.
     UNKNOWN_EXPECTATION = 417 "unknown_expectation" "only Expect: 100-continue is supported";
     /// RFC 6585 section 5.

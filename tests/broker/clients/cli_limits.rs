@@ -64,3 +64,15 @@ fn huge_line_is_refused_before_its_end() {
     assert_eq!(output.status.code(), Some(2));
     assert_eq!(written.unwrap_err().kind(), ErrorKind::BrokenPipe);
 }
+
+#[test]
+fn oversized_body_is_told_the_limit_and_its_setting() {
+    let broker = BrokerBuilder::any().set("QUEEN_MAX_BODY_BYTES", 4_321).start();
+    for rest in ["content-length: 4322\r\n\r\n", "transfer-encoding: chunked\r\n\r\nffff\r\n"] {
+        let mut client = broker.plain_client();
+        let request = format!("POST /api/v1/ephemeral/push HTTP/1.1\r\nhost: localhost\r\n{rest}");
+        client.send_raw(request.as_bytes());
+        let error = client.read().expect(413)["error"].to_string();
+        assert!(error.contains("4321 bytes") && error.contains("QUEEN_MAX_BODY_BYTES"), "{error}");
+    }
+}

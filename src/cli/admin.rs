@@ -84,9 +84,9 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
                 ("ERROR", "/errorMessage"),
                 ("PAYLOAD", "/data"),
             ];
-            return client.list_by_offset(
-                &format!("dlq?{}", filter("queue", queue)),
-                "/messages",
+            return client.list(
+                &format!("dlq?limit={PAGE_ROWS}&{}", filter("queue", queue)),
+                "messages",
                 &columns,
             );
         }

@@ -2,4 +2,5 @@
 //! copy of a message that was rejected, ran out of attempts or expired.
 
 pub mod api;
+mod newest;
 mod replay;

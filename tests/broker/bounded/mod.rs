@@ -2,6 +2,7 @@
 
 mod anonymous;
 mod connections;
+mod dead_letters;
 mod engine;
 mod ephemeral;
 mod groups;

@@ -6,12 +6,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
+use crate::dlq::newest::OlderDeadLetters;
 use crate::query::api::{AsString, NameFilter, Pagination, Param, RawJson};
 use crate::query::{self, Query, QueryContext, QueryResult};
 use crate::types::{Record, records};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_types::limits::READ_ROWS_MAX;
 
 const LIMIT_DEFAULT: i64 = 100;
 /// Dead letters that one request examines.
@@ -22,10 +24,14 @@ const EXAMINED_ROWS_MAX: i64 = 10_000_000;
 struct DeadLetterList<'a> {
     messages: Vec<DeadLetterView<'a>>,
     pagination: Pagination,
-    /// Matches on all pages.
-    total: i64,
-    /// The `offset` of the next page, if there is one.
+    /// Matches on all pages. Absent with `after`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    total: Option<i64>,
+    /// The `offset` of the next page, if there is one. Null with `after`.
     next_offset: Option<i64>,
+    /// The `after` of the next page, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_after: Option<AsString<i64>>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -76,6 +82,8 @@ struct Params {
     /// Rows to skip.
     #[schemars(with = "Option<u32>")]
     offset: Param,
+    /// The `nextAfter` of the previous page. It cannot be combined with `offset`.
+    after: Param,
 }
 
 /// `GET /api/v1/dlq`: dead letters, newest first.
@@ -91,8 +99,22 @@ pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let to_us = params.to.time_us("to")?;
     let limit = params.limit.limit(LIMIT_DEFAULT)?;
     let offset = params.offset.offset()?;
+    let after = params.after.integer("after", 0..=i64::MAX)?;
+    if after.is_some() && offset > 0 {
+        return Err(ApiError::bad_request("after cannot be combined with offset"));
+    }
     let patterns = NameFilter::contents(request).for_listing(queue.as_deref())?;
     Ok(query::boxed(move |context| {
+        let (mut ids, mut unexamined_end) = (None, None);
+        if let Some(end_id) = after {
+            let (queue, patterns) = (queue.as_deref(), patterns.as_deref());
+            let older = OlderDeadLetters { queue, patterns, end_id };
+            let newest = ids.insert(older.newest_ids(context, READ_ROWS_MAX + 1)?);
+            if newest.len() as i64 > READ_ROWS_MAX {
+                newest.pop();
+                unexamined_end = newest.last().copied();
+            }
+        }
         let rows = context.query(
             include_str!("../sql/list.sql"),
             &[
@@ -107,6 +129,7 @@ pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
                 &context.page_bytes(),
                 &patterns,
                 &EXAMINED_ROWS_MAX,
+                &ids,
             ],
         )?;
         query::check_row_limit(&rows)?;
@@ -114,13 +137,15 @@ pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         for row in &rows {
             messages.extend(decode_row(context, row)?);
         }
-        let total = rows[0].try_get("total")?;
+        let matches: i64 = rows[0].try_get("total")?;
         let end = offset + messages.len() as i64;
+        let last = messages.last().filter(|_| end < matches);
         Ok(JsonResponse::ok(&DeadLetterList {
+            next_after: last.map(|last| last.id).or(unexamined_end.map(AsString)),
             messages,
             pagination: Pagination { limit, offset },
-            total,
-            next_offset: (end < total).then_some(end),
+            total: after.is_none().then_some(matches),
+            next_offset: (after.is_none() && end < matches).then_some(end),
         }))
     }))
 }
@@ -171,5 +196,7 @@ pub const DOC: Doc = Doc::new(Tag::DeadLetters, "List dead letters")
     .returns::<DeadLetterList<'_>>()
     .bounds(
         "A page has at most 1,000 dead letters, and ends with the one that reaches 8 MiB. The \
-         total visits every dead letter of the selected queues. Above 10 million, the response is 413.",
+         total visits every dead letter of the selected queues. Above 10 million, the response is 413. \
+         With `after`, a page visits each selected queue but filters only the next 1,000 dead \
+         letters, so it can be empty and still have a `nextAfter`.",
     );

@@ -1,24 +1,34 @@
 -- Lists dead letters, newest first. The page ends with the row that reaches the byte limit. Every row
 -- carries the total number of matches; an empty page is one row that has only the total.
 -- $1 tenant, $2 queue, $3 group, $4 partition, $5 from (us), $6 to (us), $7 limit, $8 offset,
--- $9 byte limit, $10 permitted queues (NULL: all), $11 dead letters to examine. If is_over_limit is
--- set, the result is wrong.
+-- $9 byte limit, $10 permitted queues (NULL: all), $11 dead letters to examine, $12 their ids
+-- (NULL: all). If is_over_limit is set, the result is wrong.
 WITH queues AS MATERIALIZED (
   SELECT queue.id, queue.name FROM queen.dead_letter_owner AS queue
   WHERE queue.tenant = $1::uuid AND ($2::text IS NULL OR queue.name = $2::text)
     AND ($10::text[] IS NULL OR queue.name LIKE ANY ($10::text[]))
 ), examined AS MATERIALIZED (
-  SELECT dead.id, dead.partition_id, queues.id AS queue_id,
+  SELECT dead.id, dead.partition_id, dead.queue_id,
          ($3::text IS NULL OR dead.group_name = $3::text)
            AND ($5::bigint IS NULL OR dead.failed_us >= $5::bigint)
            AND ($6::bigint IS NULL OR dead.failed_us < $6::bigint)
            AND ($4::text IS NULL OR $4::text = (
              SELECT part.name FROM queen.durable_partition AS part WHERE part.id = dead.partition_id
            )) AS is_match
-  FROM queues
-  CROSS JOIN LATERAL (
-    SELECT stored.id, stored.partition_id, stored.group_name, stored.failed_us
-    FROM queen.dead_letter AS stored WHERE stored.queue_id = queues.id OFFSET 0
+  FROM (
+    SELECT one.* FROM queues
+    CROSS JOIN LATERAL (
+      SELECT stored.id, stored.queue_id, stored.partition_id, stored.group_name, stored.failed_us
+      FROM queen.dead_letter AS stored WHERE stored.queue_id = queues.id OFFSET 0
+    ) AS one
+    WHERE $12::bigint[] IS NULL
+    UNION ALL
+    SELECT one.* FROM unnest($12::bigint[]) AS listed (id)
+    CROSS JOIN LATERAL (
+      SELECT stored.id, stored.queue_id, stored.partition_id, stored.group_name, stored.failed_us
+      FROM queen.dead_letter AS stored WHERE stored.id = listed.id OFFSET 0
+    ) AS one
+    JOIN queues ON queues.id = one.queue_id
   ) AS dead
   LIMIT $11::bigint + 1
 ), page AS MATERIALIZED (

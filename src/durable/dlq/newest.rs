@@ -1,0 +1,63 @@
+//! Finds the newest dead letters below an id, without reading the older ones.
+//!
+//! The index is ordered by queue, so this merges the queues. Reading a whole page of each would
+//! multiply the cost of a page by their number. Instead, the first round reads one id of each
+//! queue, and each further round reads more only of the queues that are still among the newest.
+
+use std::collections::BTreeMap;
+
+use crate::query::{QueryContext, QueryResult};
+
+/// Each round may read at least this many times the ids that a queue had in the previous result.
+const GROWTH_MIN: i64 = 4;
+
+/// The dead letters of the tenant that are older than one.
+pub(super) struct OlderDeadLetters<'a> {
+    pub(super) queue: Option<&'a str>,
+    /// The permitted queues, or `None` for all.
+    pub(super) patterns: Option<&'a [String]>,
+    pub(super) end_id: i64,
+}
+
+impl OlderDeadLetters<'_> {
+    /// Returns at most `limit` ids, in descending order.
+    pub(super) fn newest_ids(
+        &self,
+        context: &mut QueryContext<'_>,
+        limit: i64,
+    ) -> QueryResult<Vec<i64>> {
+        // By queue id, the number of ids to read.
+        let mut quotas = None::<BTreeMap<i64, i64>>;
+        loop {
+            let queue_ids = quotas.as_ref().map(|it| Vec::from_iter(it.keys().copied()));
+            let counts = quotas.as_ref().map(|it| Vec::from_iter(it.values().copied()));
+            let rows = context.query(
+                include_str!("sql/newest_ids.sql"),
+                &[
+                    &context.tenant_uuid(),
+                    &self.queue,
+                    &self.patterns,
+                    &self.end_id,
+                    &queue_ids,
+                    &counts,
+                    &limit,
+                ],
+            )?;
+            context.release(&rows);
+            let mut ids = Vec::new();
+            let mut found = BTreeMap::<i64, i64>::new();
+            for row in &rows {
+                ids.push(row.try_get("id")?);
+                *found.entry(row.try_get("queue_id")?).or_default() += 1;
+            }
+            // Only a queue that has used its whole quota can have further ids that belong here.
+            let quota = |queue_id: &i64| quotas.as_ref().map_or(1, |quotas| quotas[queue_id]);
+            if found.iter().all(|(queue_id, &count)| count < quota(queue_id)) {
+                return Ok(ids);
+            }
+            let growth = GROWTH_MIN.max(2 * limit / ids.len() as i64);
+            found.values_mut().for_each(|count| *count = (*count * growth).min(limit + 1));
+            quotas = Some(found);
+        }
+    }
+}

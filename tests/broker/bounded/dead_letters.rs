@@ -1,0 +1,69 @@
+//! The cost of listing many dead letters.
+
+use std::process::Command;
+
+use super::wait_for_counters;
+use crate::tenant::*;
+
+/// Stores `count` dead letters with the ids from 1. The first half alternates among 20 queues, and
+/// `q0` has the rest. Every 2,500th belongs to the group `rare`.
+fn with_dead_letters(count: usize) -> (Fixture, Tenant) {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    let items = (0..20).map(|number| json!({"queue": format!("q{number}"), "payload": 1}));
+    tenant.post("push", json!({"items": Value::from_iter(items)})).expect(201);
+    fixture.database.execute(&format!(
+        "INSERT INTO queen.dead_letter (queue_id, partition_id, group_name, message_offset, error,
+                                        retries, failed_us, transaction_id, record)
+         SELECT queue.id, -1, CASE n % 2500 WHEN 0 THEN 'rare' ELSE 'g' END, 0, '', 0, 0, n, ''
+         FROM generate_series(1, {count}) AS n
+         JOIN queen.durable_queue AS queue
+           ON queue.name = 'q' || CASE WHEN 2 * n <= {count} THEN n % 20 ELSE 0 END
+         ORDER BY n;
+         ANALYZE queen.dead_letter"
+    ));
+    (fixture, tenant)
+}
+
+fn id_of(dead_letter: &Value) -> usize {
+    dead_letter["id"].as_str().unwrap().parse().unwrap()
+}
+
+#[test]
+fn listing_reads_each_dead_letter_a_few_times() {
+    const COUNT: usize = 20_000;
+    let (fixture, tenant) = with_dead_letters(COUNT);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_queen"));
+    command.args(["dlq", "list", "--json", "--url", &fixture.broker.url(), "--tenant", &tenant.id]);
+    let output = String::from_utf8(command.output().unwrap().stdout).unwrap();
+    let ids = output.lines().map(|line| id_of(&serde_json::from_str(line).unwrap()));
+    assert!(ids.eq((1..=COUNT).rev()));
+
+    let sql =
+        "SELECT sum(idx_tup_read)::bigint FROM pg_stat_user_indexes WHERE relname = 'dead_letter'";
+    let rows: i64 = wait_for_counters(&fixture).query_one(sql, &[]).unwrap().get(0);
+    assert!(rows < 12 * COUNT as i64, "{rows} rows");
+}
+
+#[test]
+fn pages_by_id_respect_filters_and_tenants() {
+    let (fixture, tenant) = with_dead_letters(6_000);
+    let list = |query: &str| {
+        let mut page = tenant.get(&format!("dlq?{query}"));
+        let (total, mut ids) = (page["total"].take(), Vec::new());
+        loop {
+            ids.extend(page["messages"].as_array().unwrap().iter().map(id_of));
+            let Some(after) = page["nextAfter"].as_str() else {
+                assert_eq!(total, ids.len());
+                return ids;
+            };
+            page = tenant.get(&format!("dlq?{query}&after={after}"));
+            assert_fields(&page, json!({"total": OMITTED, "nextOffset": null}));
+        }
+    };
+    assert_eq!(list("consumerGroup=rare&limit=1"), [5_000, 2_500]);
+    assert_eq!(list("queue=q7&limit=40"), Vec::from_iter((0..150).rev().map(|n| 20 * n + 7)));
+    let other = Tenant::on(&fixture.broker).get("dlq?after=9999");
+    assert_eq!(other["messages"], json!([]));
+    tenant.request("GET", "dlq?after=9&offset=1", "").assert_error(400, "bad_request");
+}

@@ -125,6 +125,11 @@ impl Listing {
         }
     }
 
+    /// Whether the broker has no room for the statistics of further names.
+    pub(super) fn is_capped(&self) -> bool {
+        self.response["capped"] == true
+    }
+
     /// Describes what a table of `shown` rows omits.
     pub(super) fn omitted(&self, shown: usize) -> Vec<String> {
         let (response, noun) = (&self.response, self.layout.noun);
@@ -148,7 +153,13 @@ impl Listing {
         }
         let total = response["total"].as_u64().unwrap_or(0);
         if total > shown as u64 {
-            lines.push(format!("Showing {shown} of {}.", output::count(total, noun)));
+            let bound = if self.is_capped() { "at least " } else { "" };
+            lines.push(format!("Showing {shown} of {bound}{}.", output::count(total, noun)));
+        }
+        if self.is_capped() {
+            lines.push(format!(
+                "Statistics are capped: the calls of further {noun}s count under *."
+            ));
         }
         lines
     }

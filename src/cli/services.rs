@@ -1,10 +1,12 @@
 //! The `services` command: the calls of every service, or the details, workers and oldest calls of one.
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use serde_json::value::to_raw_value;
 
 use super::activity::{self, ROWS_MAX};
-use super::client::Client;
-use super::json::elements;
+use super::client::{Client, PAGE_ROWS, escape};
+use super::json::{Json, elements};
 use super::listing::{self, Listing, WORKERS, decimal, milliseconds};
 use super::output::{self, text};
 use super::{CliError, CliResult};
@@ -22,13 +24,24 @@ pub(super) fn list(client: &Client) -> CliResult {
 }
 
 pub(super) fn show(client: &Client, name: &str) -> CliResult {
-    let found = activity::service(client, name)?;
+    let mut found = activity::service(client, name)?;
+    // The cap does not affect a service that has statistics.
+    let is_capped = found.is_capped();
+    found.response["capped"].take();
     found.omitted(1).iter().for_each(output::warn);
     let Some(service) = found.rows().first() else {
+        if is_capped {
+            return show_without_statistics(client, name);
+        }
         return Err(CliError::NotFound(format!(
             "the service {name} has no workers or recent calls"
         )));
     };
+    let workers = Listing { layout: &WORKERS, sort: "", response: service.clone() };
+    let (listed, total) = (workers.rows().len() as u64, service["workers"].as_u64().unwrap_or(0));
+    if (1..total).contains(&listed) {
+        output::warn(format!("Showing {listed} of {total} workers; see `queen members {name}`."));
+    }
     if client.options.json {
         return output::json_value(service);
     }
@@ -46,7 +59,6 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
         ("Last error", with_time(&service["lastError"], "code")),
         ("Last handler error", with_time(&service["lastHandlerError"], "message")),
     ])?;
-    let workers = Listing { layout: &WORKERS, sort: "", response: service.clone() };
     if let count @ 1.. = workers.rows().len() {
         output::line(format!("\n{}", workers.table(count, usize::MAX)))?;
     }
@@ -54,6 +66,70 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
         [] => Ok(()),
         calls => output::line(format!("\nOldest running calls:\n{}", call_table(calls))),
     }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct MemberPage {
+    waiting_calls: u64,
+    members: Vec<Member>,
+    next: Option<String>,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Member {
+    id: String,
+    #[serde(skip_serializing)]
+    kind: String,
+    label: Json,
+    subject: Option<String>,
+}
+
+/// The fields of a service's row that its list of members provides.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct CappedService<'a> {
+    service: &'a str,
+    capped: bool,
+    workers: usize,
+    waiting: u64,
+    worker_list: Vec<Member>,
+}
+
+impl<'a> CappedService<'a> {
+    fn read(client: &Client, name: &'a str) -> CliResult<CappedService<'a>> {
+        let path = format!("ephemeral/queues/{}/members?limit={PAGE_ROWS}", escape(name));
+        let mut service = CappedService { service: name, capped: true, ..CappedService::default() };
+        let mut after = Some(String::new());
+        while let Some(id) = after {
+            let page: MemberPage = client.get(&format!("{path}&after={}", escape(&id)))?;
+            let workers = page.members.into_iter().filter(|member| member.kind != "subscriber");
+            service.worker_list.extend(workers);
+            service.waiting = page.waiting_calls;
+            after = page.next;
+        }
+        service.workers = service.worker_list.len();
+        Ok(service)
+    }
+}
+
+fn show_without_statistics(client: &Client, name: &str) -> CliResult {
+    output::warn(format!("Statistics are capped, so {name} has none; any calls count under *."));
+    let service = CappedService::read(client, name)?;
+    if service.workers == 0 && service.waiting == 0 {
+        return Err(CliError::NotFound(format!("the service {name} has no workers")));
+    }
+    if client.options.json {
+        return output::json_line(&to_raw_value(&service)?);
+    }
+    output::fields([
+        ("Service", name.to_owned()),
+        ("Workers", service.workers.to_string()),
+        ("Waiting calls", service.waiting.to_string()),
+    ])?;
+    output::line("")?;
+    let columns = [("WORKER", "/id"), ("SUBJECT", "/subject"), ("LABEL", "/label")];
+    output::rows(&client.options, &service.worker_list, &columns)
 }
 
 fn call_table(calls: &[Value]) -> String {

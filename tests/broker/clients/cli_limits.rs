@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 
 use super::cli::{Shell, on_database};
-use crate::support::{BrokerBuilder, Database};
+use crate::support::{BrokerBuilder, Database, eventually};
 
 fn lines(payloads: impl IntoIterator<Item = Value>) -> String {
     payloads.into_iter().map(|payload| format!("{payload}\n")).collect()
@@ -75,4 +75,29 @@ fn oversized_body_is_told_the_limit_and_its_setting() {
         let error = client.read().expect(413)["error"].to_string();
         assert!(error.contains("4321 bytes") && error.contains("QUEEN_MAX_BODY_BYTES"), "{error}");
     }
+}
+
+#[test]
+fn service_beyond_the_cap_of_statistics_shows_its_workers() {
+    let broker = BrokerBuilder::any().start();
+    let shell = Shell::at(&broker);
+    let mut session = broker.session().kept_open();
+    let serve = |name: String| json!({"op": "serve", "queue": name, "slots": 1});
+    let names = (0..2_099).map(|number| format!("s{number}"));
+    session.add_members(vec![serve("wide".to_owned()); 201]);
+    let listing = |query: &str| {
+        broker.plain_client().get(&format!("/api/v1/activity/services?{query}")).expect(200)
+    };
+    eventually("all workers count", || listing("service=wide")["services"][0]["workers"] == 201);
+    session.add_members(names.map(serve).collect());
+    eventually("the statistics are full", || listing("limit=1")["total"] == 2_001);
+    session.serve("last", json!({"label": "the label"}));
+    shell.run(&[
+        ("services last", 0, "the label"),
+        ("services last", 0, "Statistics are capped"),
+        ("services last --json", 0, r#""workers":1,"#),
+        ("services nobody", 3, "has no workers"),
+        ("services", 0, "Showing 1000 of at least 2001 services"),
+        ("services wide", 0, "Showing 200 of 201 workers"),
+    ]);
 }

@@ -67,6 +67,10 @@ pub(in crate::monitoring::activity) struct ServiceList {
     sampled_at: Option<Timestamp>,
     /// The number of matching services.
     total: u64,
+    /// A broker has reached its limit of services with statistics, so others may be missing here
+    /// and in `total`. Their calls count under `*`.
+    #[serde(default)]
+    capped: bool,
     /// The brokers whose services are missing.
     unreachable: Vec<String>,
     /// Of all services that the token may see.
@@ -405,7 +409,8 @@ pub(in crate::monitoring::activity) fn part(
         Some(points(history, interval, now_us))
     });
     let sampled_at = Some(Timestamp(now_us));
-    ServiceList { sampled_at, total, unreachable: Vec::new(), totals, history, services }
+    let capped = table.is_capped(part.tenant);
+    ServiceList { sampled_at, total, capped, unreachable: Vec::new(), totals, history, services }
 }
 
 pub(in crate::monitoring::activity) fn merge(
@@ -414,6 +419,7 @@ pub(in crate::monitoring::activity) fn merge(
     unreachable: Vec<String>,
 ) -> ServiceList {
     let sampled_at = earliest(parts.iter().map(|part| part.sampled_at));
+    let capped = parts.iter().any(|part| part.capped);
     let (mut total, mut totals) = (0, CallRates::default());
     let mut history = None::<BTreeMap<Timestamp, CallPoint>>;
     let mut services = Vec::new();
@@ -431,7 +437,7 @@ pub(in crate::monitoring::activity) fn merge(
     }
     selection.paging.keep_page(&mut services, |left, right| selection.compare(left, right));
     let history = history.map(|points| points.into_values().collect());
-    ServiceList { sampled_at, total, unreachable, totals, history, services }
+    ServiceList { sampled_at, total, capped, unreachable, totals, history, services }
 }
 
 pub(crate) const DOC: Doc = Doc::new(Tag::System, "List services by activity")

@@ -75,6 +75,14 @@ impl ServiceTable {
         service.is_some_and(|service| service.was_served)
     }
 
+    /// Whether a service of the tenant may lack statistics of its own, because of the limits.
+    fn is_capped(&self, tenant: TenantId) -> bool {
+        let count = self.tenants.get(&tenant).map_or(0, |services| services.by_name.len());
+        self.services >= SERVICES_MAX
+            || count >= TENANT_SERVICES_MAX
+            || self.contains(tenant, OTHER_SERVICES)
+    }
+
     fn contains(&self, tenant: TenantId, name: &str) -> bool {
         self.tenants.get(&tenant).is_some_and(|services| services.by_name.contains_key(name))
     }

@@ -51,6 +51,10 @@ impl EngineClock {
         EngineClock { start_us, started: Instant::now() }
     }
 
+    pub(crate) fn start_us(&self) -> i64 {
+        self.start_us
+    }
+
     pub fn now_us(&self) -> i64 {
         self.start_us + self.started.elapsed().as_micros() as i64
     }

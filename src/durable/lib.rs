@@ -40,5 +40,6 @@ pub mod storage;
 mod cache;
 mod expiry;
 mod failures;
+mod last_writes;
 mod queue_meter;
 mod state;

@@ -12,6 +12,7 @@ use hashbrown::HashMap;
 use super::clock::ClockStatus;
 use super::disk_reserve::DiskReserve;
 use super::meter::{Meter, Traffic};
+use crate::last_writes::LastWrites;
 use crate::queue_meter::{QueueEvents, QueueMeter};
 use crate::types::tenant_hash;
 use queen_metrics::{LocalCounter, LocalHistogram, QueueTraffic, lock};
@@ -150,6 +151,7 @@ pub struct EngineStatus {
     pub clock: ClockStatus,
     pub meter: Mutex<Meter>,
     pub(crate) queue_meter: QueueMeter,
+    pub(crate) last_writes: LastWrites,
     /// Commit latency. Like `batch_requests`, it excludes the periodic commits of an idle leader.
     pub commit_us: LocalHistogram,
     pub batch_requests: LocalHistogram,
@@ -318,6 +320,14 @@ impl EngineStatus {
         }
         self.dedup_misses.add(misses);
         self.queue_meter.record(events, now_us);
+    }
+
+    /// Whether a queue is known to have no message or partition from `since_us` or later. That holds
+    /// only if the term is confirmed afterwards.
+    pub(crate) fn is_unwritten_since(&self, queue_id: i64, since_us: i64) -> bool {
+        // Another broker may have written the queue before this term.
+        self.clock.engine().is_some_and(|clock| clock.start_us() < since_us)
+            && self.last_writes.at_most_us(queue_id) < since_us
     }
 
     /// Message counts since startup.

@@ -17,7 +17,7 @@ const DURABLE_LAYERS: &[&str] = &[
     "status",
     "disk_reserve",
     "storage",
-    "meter queue_meter clock",
+    "meter queue_meter last_writes clock",
     "types failures",
 ];
 

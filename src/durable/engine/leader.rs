@@ -138,6 +138,9 @@ impl Leader {
         // Read first, because the checkpoint also counts as a write.
         let has_work = batch.needs_commit();
         if has_work || now_us >= self.idle_commit_us {
+            for queue_id in batch.pending.written_queue_ids() {
+                status.last_writes.record(queue_id, now_us);
+            }
             let writes = &mut batch.pending.writes;
             writes.clock_us =
                 (now_us - self.checkpoint_us >= CLOCK_CHECKPOINT_US).then(|| self.now_us());

@@ -132,6 +132,13 @@ impl PendingBatch {
         }
     }
 
+    /// The queues that get a message or a partition. Ids can repeat.
+    pub(crate) fn written_queue_ids(&self) -> impl Iterator<Item = i64> {
+        let pushed = self.queue_events.values().filter(|events| events.traffic.pushed > 0);
+        let created = self.writes.partitions.iter().map(|partition| partition.queue_id);
+        pushed.filter_map(|events| events.queue_id).chain(created)
+    }
+
     /// Admits no further requests.
     pub(crate) fn close(&mut self) {
         self.work += BATCH_WORK;

@@ -286,3 +286,29 @@ fn retention_follows_every_change() {
     tenant.restart(&mut fixture, RETENTION);
     wait_for_deletion(&fixture.database, "restart", 1);
 }
+
+#[test]
+fn polls_of_an_idle_queue_read_no_partitions() {
+    let mut fixture = start(&[]);
+    let mut tenant = Tenant::on(&fixture.broker);
+    let changed = |tenant: &Tenant, queue: &str, since: &Value| {
+        let body = json!({"entries": [{"queue": queue, "since": since}]});
+        tenant.post("partitions/changed", body).expect(200)["entries"][0]["partitions"].take()
+    };
+    tenant.post("push", push("idle", "first")).expect(201);
+    add_partitions(&fixture.database, "idle", 2_000);
+    tenant.post("push", push("busy", "first")).expect(201);
+    let since = changed(&tenant, "busy", &Value::Null)[0]["lastWriteAt"].take();
+    for poll in 0..50 {
+        tenant.post("push", push("busy", &poll.to_string())).expect(201);
+        assert_eq!(changed(&tenant, "idle", &since), json!([]));
+    }
+    tenant.post("push", push("idle", "second")).expect(201);
+    assert_eq!(column(&changed(&tenant, "idle", &since), "lastOffset"), [1]);
+    // A new leader does not know what its predecessor has written.
+    tenant.restart(&mut fixture, &[]);
+    assert_eq!(column(&changed(&tenant, "idle", &since), "lastOffset"), [1]);
+    // Monitoring also reads the partitions.
+    let scans = rows_read(&fixture, "durable_partition") / 2_000;
+    assert!(scans < 40, "{scans} scans");
+}

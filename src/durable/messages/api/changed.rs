@@ -159,23 +159,30 @@ fn load_page<'a>(
     let Ok(after) = &entry.after else {
         return Ok(page);
     };
+    let queues = context
+        .query(include_str!("../sql/queue_id.sql"), &[&context.tenant_uuid(), &entry.queue])?;
+    let Some(queue) = queues.first() else {
+        page.error = Some(EntryError::UnknownTopicOrPartition);
+        return Ok(page);
+    };
+    let queue_id: i64 = queue.try_get("id")?;
+    let (_, engine) = context.engine();
+    if entry.since_us.is_some_and(|since_us| engine.is_unwritten_since(queue_id, since_us)) {
+        return Ok(page);
+    }
     let rows = context.query(
         include_str!("../sql/changed_partitions.sql"),
-        &[&context.tenant_uuid(), &entry.queue, after, &entry.since_us, &(limit + 1)],
+        &[&queue_id, after, &entry.since_us, &(limit + 1)],
     )?;
     for row in rows.iter().take(limit as usize) {
-        if !row.try_get("queue_exists")? {
-            page.error = Some(EntryError::UnknownTopicOrPartition);
-        } else if let Some(id) = row.try_get("id")? {
-            let next_offset: Option<i64> = row.try_get("next_offset")?;
-            page.partitions.push(ChangedPartition {
-                name: row.try_get("name")?,
-                id: AsString(id),
-                last_offset: next_offset.unwrap_or(0) - 1,
-                log_start: row.try_get::<_, Option<_>>("first_offset")?.unwrap_or(0),
-                last_write_at: MicroTimestamp(row.try_get("written_us")?),
-            });
-        }
+        let next_offset: Option<i64> = row.try_get("next_offset")?;
+        page.partitions.push(ChangedPartition {
+            name: row.try_get("name")?,
+            id: AsString(row.try_get("id")?),
+            last_offset: next_offset.unwrap_or(0) - 1,
+            log_start: row.try_get::<_, Option<_>>("first_offset")?.unwrap_or(0),
+            last_write_at: MicroTimestamp(row.try_get("written_us")?),
+        });
     }
     if rows.len() > limit as usize {
         page.next = page.partitions.last().map(|last| format!("{CURSOR_PREFIX}{}", last.name));
@@ -189,7 +196,7 @@ pub const DOC: Doc = Doc::new(Tag::Messages, "List changed partitions")
     .bounds(
         "At most 1,024 entries, and 4 per queue. After 10,000 partitions, each further entry \
          returns one and a cursor. With `since`, an entry can visit every partition of its \
-         queue; the request ends after at most 30 s.",
+         queue, unless the queue has been idle since then; the request ends after at most 30 s.",
     );
 
 #[cfg(test)]

@@ -114,9 +114,18 @@ impl Client {
             let page = fetch(after.as_deref())?;
             rows.add(json::at(&page, &format!("/{key}")))?;
             after = json::decode(&page, "/nextAfter").or_else(|| json::decode(&page, "/next"));
-            if after.is_none() {
-                return rows.finish();
+            if after.is_some() {
+                continue;
             }
+            rows.finish()?;
+            if json::decode::<u64>(&page, "/nextOffset").is_some() {
+                return Err(CliError::Failed(
+                    "the listing is incomplete: the broker has more rows, but gave no cursor for \
+                     them; upgrade the broker"
+                        .to_owned(),
+                ));
+            }
+            return Ok(());
         }
     }
 

@@ -1,7 +1,9 @@
 //! Commands whose input or output exceeds a limit of the broker.
 
-use std::io::{ErrorKind, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Write};
+use std::net::TcpListener;
 use std::process::{Command, Stdio};
+use std::thread;
 
 use serde_json::{Value, json};
 
@@ -100,4 +102,22 @@ fn service_beyond_the_cap_of_statistics_shows_its_workers() {
         ("services", 0, "Showing 1000 of at least 2001 services"),
         ("services wide", 0, "Showing 200 of 201 workers"),
     ]);
+}
+
+#[test]
+fn listing_without_a_cursor_is_reported_as_incomplete() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let shell = Shell(vec![("QUEEN_URL", format!("http://{}", listener.local_addr().unwrap()))]);
+    thread::spawn(move || {
+        let page =
+            json!({"messages": [{"queue": "first"}], "total": 2, "nextOffset": 1}).to_string();
+        for mut stream in listener.incoming().map(Result::unwrap) {
+            BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+            let response =
+                format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{page}", page.len());
+            stream.write_all(response.as_bytes()).unwrap();
+        }
+    });
+    let output = shell.run(&[("dlq list", 1, "the listing is incomplete")]);
+    assert!(output.contains("first"), "{output}");
 }

@@ -19,13 +19,22 @@ pub(super) struct OlderDeadLetters<'a> {
     pub(super) end_id: i64,
 }
 
+pub(super) struct NewestIds {
+    /// In descending order.
+    pub(super) ids: Vec<i64>,
+    /// The `end_id` of the remaining dead letters, if there may be any.
+    pub(super) next_end_id: Option<i64>,
+}
+
 impl OlderDeadLetters<'_> {
-    /// Returns at most `limit` ids, in descending order.
+    /// Returns at most `ids_max` ids. Concurrent deletions can leave fewer, even if more follow.
     pub(super) fn newest_ids(
         &self,
         context: &mut QueryContext<'_>,
-        limit: i64,
-    ) -> QueryResult<Vec<i64>> {
+        ids_max: i64,
+    ) -> QueryResult<NewestIds> {
+        let limit = ids_max + 1;
+        let mut next_end_id = None;
         // By queue id, the number of ids to read.
         let mut quotas = None::<BTreeMap<i64, i64>>;
         loop {
@@ -44,16 +53,24 @@ impl OlderDeadLetters<'_> {
                 ],
             )?;
             context.release(&rows);
-            let mut ids = Vec::new();
+            let mut ids = Vec::<i64>::new();
             let mut found = BTreeMap::<i64, i64>::new();
             for row in &rows {
                 ids.push(row.try_get("id")?);
                 *found.entry(row.try_get("queue_id")?).or_default() += 1;
             }
+            // A full round may drop queues, so no later one is complete below its ids. Each round
+            // has its own snapshot, and may reach further down because of deletions.
+            if let [.., last, _] = ids[..]
+                && ids.len() as i64 == limit
+            {
+                next_end_id = next_end_id.max(Some(last));
+            }
             // Only a queue that has used its whole quota can have further ids that belong here.
             let quota = |queue_id: &i64| quotas.as_ref().map_or(1, |quotas| quotas[queue_id]);
             if found.iter().all(|(queue_id, &count)| count < quota(queue_id)) {
-                return Ok(ids);
+                ids.retain(|&id| next_end_id.is_none_or(|end_id| id >= end_id));
+                return Ok(NewestIds { ids, next_end_id });
             }
             let growth = GROWTH_MIN.max(2 * limit / ids.len() as i64);
             found.values_mut().for_each(|count| *count = (*count * growth).min(limit + 1));

@@ -67,3 +67,33 @@ fn pages_by_id_respect_filters_and_tenants() {
     assert_eq!(other["messages"], json!([]));
     tenant.request("GET", "dlq?after=9&offset=1", "").assert_error(400, "bad_request");
 }
+
+#[test]
+fn deletion_during_a_page_does_not_end_the_listing() {
+    const COUNT: usize = 1_100;
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    let items = (1..=COUNT).map(|number| json!({"queue": format!("q{number}"), "payload": 1}));
+    tenant.post("push", json!({"items": Value::from_iter(items)})).expect(201);
+    // Each queue has one dead letter. The view hides the newest after the first statement that
+    // reads it, as a concurrent deletion would.
+    fixture.database.execute(&format!(
+        "INSERT INTO queen.dead_letter (queue_id, partition_id, group_name, message_offset, error,
+                                        retries, failed_us, transaction_id, record)
+         SELECT id, -1, 'g', 0, '', 0, 0, name, '' FROM queen.durable_queue;
+         CREATE FUNCTION queen.is_first_read() RETURNS boolean LANGUAGE sql
+         RETURN statement_timestamp()::text = set_config('test.first_read', coalesce(
+           nullif(current_setting('test.first_read', true), ''), statement_timestamp()::text
+         ), true);
+         ALTER TABLE queen.dead_letter RENAME TO stored_letter;
+         CREATE VIEW queen.dead_letter AS
+         SELECT * FROM queen.stored_letter WHERE id <> {COUNT} OR queen.is_first_read()"
+    ));
+    let (mut ids, mut next) = (Vec::new(), json!("9999"));
+    while let Some(after) = next.as_str() {
+        let mut page = tenant.get(&format!("dlq?limit=1000&after={after}"));
+        ids.extend(page["messages"].as_array().unwrap().iter().map(id_of));
+        next = page["nextAfter"].take();
+    }
+    assert!(ids.iter().copied().eq((1..COUNT).rev()), "{} dead letters", ids.len());
+}

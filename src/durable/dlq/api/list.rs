@@ -109,11 +109,8 @@ pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         if let Some(end_id) = after {
             let (queue, patterns) = (queue.as_deref(), patterns.as_deref());
             let older = OlderDeadLetters { queue, patterns, end_id };
-            let newest = ids.insert(older.newest_ids(context, READ_ROWS_MAX + 1)?);
-            if newest.len() as i64 > READ_ROWS_MAX {
-                newest.pop();
-                unexamined_end = newest.last().copied();
-            }
+            let newest = older.newest_ids(context, READ_ROWS_MAX)?;
+            (ids, unexamined_end) = (Some(newest.ids), newest.next_end_id);
         }
         let rows = context.query(
             include_str!("../sql/list.sql"),

@@ -22,6 +22,10 @@ struct Busy<'a> {
     waiting: u32,
 }
 
+fn is_temporary(failure: &Frame) -> bool {
+    matches!(&*failure.name, "owner_moved" | "ephemeral_forward_failed")
+}
+
 impl<'a> Busy<'a> {
     fn start(service: Service<'a>) -> Busy<'a> {
         let mut worker = service.worker(1);
@@ -35,6 +39,21 @@ impl<'a> Busy<'a> {
     #[track_caller]
     fn assert_waiting_call_moved(&mut self) {
         self.caller.outcome(self.waiting).expect_failure(503, "owner_moved");
+    }
+
+    /// Repeats the waiting call until the worker has it, because the brokers adopt a new placement at
+    /// different times. Unlike [`Self::call_until_accepted`], this works on a stopping broker.
+    #[track_caller]
+    fn repeat_waiting_call(&mut self) {
+        self.waiting = self.caller.call(self.service.call("waiting"));
+        eventually("the worker has the call", || {
+            if let Some(failure) = self.caller.received_outcome(self.waiting) {
+                assert!(is_temporary(&failure), "{failure:?}");
+                self.waiting = self.caller.call(self.service.call("waiting"));
+            }
+            self.worker.ping();
+            self.worker.has_data(|frame| frame.kind == CALL)
+        });
     }
 
     /// Asserts that the worker is registered with the queue's new owner, that its call still has
@@ -61,9 +80,6 @@ impl<'a> Busy<'a> {
             id = self.caller.call(self.service.call("next"));
             self.service.sync(&mut self.caller);
             let failure = self.caller.received_outcome(id);
-            let is_temporary = |failure: &Frame| {
-                matches!(&*failure.name, "owner_moved" | "ephemeral_forward_failed")
-            };
             assert!(failure.as_ref().is_none_or(is_temporary), "{failure:?}");
             failure.is_none()
         });
@@ -176,7 +192,7 @@ fn stopping_broker_finishes_the_calls_of_its_callers_and_workers() {
         assert_eq!(busy.caller.reply(busy.running), "running");
         if owner == 1 {
             busy.assert_waiting_call_moved();
-            busy.waiting = busy.caller.call(busy.service.call("waiting"));
+            busy.repeat_waiting_call();
         }
         busy.worker.echo();
         assert_eq!(busy.caller.reply(busy.waiting), "waiting");

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
 use std::process::{Child, Command};
 use std::time::Duration;
 
@@ -53,7 +54,7 @@ fn transaction_pooling_is_rejected_and_no_setting_leaks() {
     command.arg("-q").arg(dir.join("pgbouncer.ini"));
     let _pooler = Pooler(command.spawn().expect("tests/all.sh installs PgBouncer"), dir.clone());
     eventually_within(Duration::from_secs(20), "PgBouncer listens", || {
-        dir.join(".s.PGSQL.6432").exists()
+        UnixStream::connect(dir.join(".s.PGSQL.6432")).is_ok()
     });
 
     let address =

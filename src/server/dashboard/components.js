@@ -115,8 +115,9 @@ export function Listing({ load, field, byOffset, above, ...table }) {
     [cursor],
   );
   const rows = field ? data?.[field] : data;
+  const nextField = byOffset ? "nextOffset" : "nextAfter";
   // A bare array does not say where the next page starts.
-  const next = field ? (data?.nextAfter ?? data?.nextOffset) : rows?.length === PAGE_ROWS && (cursor ?? 0) + PAGE_ROWS;
+  const next = field ? data?.[nextField] : rows?.length === PAGE_ROWS && (cursor ?? 0) + PAGE_ROWS;
   // Runs once for each result, so it goes back a page at a time until one has rows.
   useEffect(() => {
     if (cursor && rows?.length === 0 && !next) setCursors(cursors.slice(0, -1));

@@ -99,6 +99,8 @@ build_libraries() {
     cp LICENSE "$stage/$language"
   done
   python3 -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$stage" "$stage/python"
+  # npm installs from git only if the manifest is in the root. This package has only the library's folder.
+  sed 's|clients/javascript/||g' package.json >"$stage/javascript/package.json"
   (cd "$stage" && npm pack --loglevel=error ./javascript >/dev/null)
   # `cargo package` would leave out the two crates in its folder, which are in no registry.
   local rust_version

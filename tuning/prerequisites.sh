@@ -115,7 +115,7 @@ download_node() (
 # Distributions package older versions than the JavaScript library needs.
 require_node() {
   local major
-  major=$(sed -n 's/.*"node": ">=\([0-9]*\)".*/\1/p' "$checkout/clients/javascript/package.json")
+  major=$(sed -n 's/.*"node": ">=\([0-9]*\)".*/\1/p' "$checkout/package.json")
   has_node "$major" && return 0
   say "installing Node.js $major into $target_dir/node"
   require_programs curl update-ca-certificates:ca-certificates && download_node "$major" "$target_dir/node" && hash -r &&

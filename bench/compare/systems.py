@@ -158,10 +158,12 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
         commands["Python backlog"] = [venv / "bin/python", directory / "backlog.py"]
     if "JavaScript" in languages:
         npm = "npm install --loglevel=error --no-package-lock --no-audit --no-fund --omit=dev --include=optional"
-        for package in (checkout / "clients/javascript", directory):
+        # Older releases have their manifest beside the library.
+        library = checkout if (checkout / "package.json").exists() else checkout / "clients/javascript"
+        for package in (library, directory):
             requirements = (package / "package.json").read_text()
             install(package / "node_modules", requirements, npm.split(), cwd=package)
-        check_bufferutil(checkout / "clients/javascript")
+        check_bufferutil(library)
         commands["JavaScript"] = ["node", directory / "request_reply.js"]
         commands["JavaScript backlog"] = ["node", directory / "backlog.js"]
     return commands

@@ -139,5 +139,5 @@ async def orders(user: User):
     return sorted(found, key=lambda order: -order["placed"])
 
 
-app.mount("/queen-rpc", StaticFiles(directory="node_modules/queen-rpc"))
+app.mount("/queen-rpc", StaticFiles(directory="node_modules/queen-rpc/clients/javascript"))
 app.mount("/", StaticFiles(directory="page", html=True))

@@ -80,7 +80,7 @@ install_prerequisites() {
   require_node
   require_venv
   require_postgresql
-  local sources=(requirements.txt package.json "$checkout"/clients/{python/queen_rpc/*.py,javascript/*.js})
+  local sources=(requirements.txt package.json "$checkout"/{package.json,clients/{python/queen_rpc/*.py,javascript/*.js}})
   if [ ! -f .venv/installed ] || [ -n "$(find "${sources[@]}" -newer .venv/installed)" ]; then
     say "installing the Python packages into examples/shop/.venv"
     [ -x .venv/bin/pip ] || python3 -m venv .venv

@@ -6,7 +6,7 @@ source tuning/prerequisites.sh
 source tests/support/playwright.sh
 require_programs nginx openssl
 require_node
-(cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund)
+npm install --loglevel=error --no-package-lock --no-audit --no-fund
 
 export QUEEN_CORS_ORIGINS=http://app.example QUEEN_TENANCY_HEADER=on QUEEN_EPHEMERAL_REQUIRE_GRANT=off
 export JWT_ENABLED=true JWT_SECRET=a-secret-for-the-browser-test-only

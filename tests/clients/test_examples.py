@@ -94,6 +94,7 @@ def checkout(tmp_path):
     """A copy without node_modules, in which a link to the library does not find its dependencies."""
     for path in "clients/javascript", "examples/shop":
         shutil.copytree(ROOT / path, tmp_path / path, ignore=shutil.ignore_patterns("node_modules", ".venv"))
+    shutil.copy(ROOT / "package.json", tmp_path)
     return tmp_path
 
 
@@ -122,7 +123,7 @@ def test_typescript_examples_compile_and_pass(tmp_path):
         (tmp_path / file).write_text(code)
     install, check = re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)
     script = f'npm init -y\nnpm install "$(npm pack "$0")"\n{install}{check}'
-    subprocess.check_call(["bash", "-ec", script, ROOT / "clients/javascript"], cwd=tmp_path, env=os.environ | NPM)
+    subprocess.check_call(["bash", "-ec", script, ROOT], cwd=tmp_path, env=os.environ | NPM)
 
 
 def test_sdk_worker_finishes_its_jobs_at_sigterm(name):

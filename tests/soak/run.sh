@@ -45,7 +45,9 @@ fi
 build_clients() (
   cd "$1"
   CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_DEV_DEBUG=false cargo build --locked -p queen-soak --target-dir "$2"
-  cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund
+  # Older releases have their manifest beside the library.
+  [ -f package.json ] || cd clients/javascript
+  npm install --loglevel=error --no-package-lock --no-audit --no-fund
 )
 
 build_clients . "$target_dir/soak"

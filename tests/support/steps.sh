@@ -98,7 +98,7 @@ install_python_packages() {
 install_node_packages() {
   require_node || return 1
   say "installing the JavaScript packages"
-  (cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund)
+  npm install --loglevel=error --no-package-lock --no-audit --no-fund
 }
 
 install_test_programs() {

@@ -5,7 +5,7 @@ import assert from "node:assert";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "bullmq";
 import { Redis } from "ioredis";
-import { Client } from "queen-rpc";
+import { Client } from "../../../clients/javascript/index.js";
 
 const QUEUE = "jobs";
 const PUSH_BATCH = 500;

@@ -2,7 +2,7 @@
 
 import assert from "node:assert";
 import { connect } from "@nats-io/transport-node";
-import { Client } from "queen-rpc";
+import { Client } from "../../../clients/javascript/index.js";
 
 const QUEUE = "service.0";
 const RECORDS = [1000, 1001, 1002].map((id) => ({

@@ -112,7 +112,7 @@ fn command(example: &Example<'_>, broker: &Broker, variables: &str) -> Command {
             let library = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/javascript/index.js");
             let code = code.replace("from \"queen-rpc\"", &format!("from {library:?}"));
             let script = JS_PRELUDE.to_owned() + &code.replace(DOCUMENTED_SESSION_URL, &url);
-            let package = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/javascript/package.json");
+            let package = concat!(env!("CARGO_MANIFEST_DIR"), "/package.json");
             command = Command::new(node());
             command.args(["--input-type=module", "--eval", &script, package]);
         }

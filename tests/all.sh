@@ -27,7 +27,7 @@ if is_missing postgresql || is_missing curl || ! command -v python3 >/dev/null; 
 else
   # The live tests mostly wait, but some fail if they have to wait for a CPU.
   fork_step "live tests of the Rust SDK" env QUEEN_BROKER="$debug_broker" bash tests/clients/rust-live.sh
-  step "unit tests and simulations" chrt --idle 0 "${unit_tests[@]}"
+  step "unit tests and simulations" nice "${unit_tests[@]}"
   join_step
 fi
 if ! is_missing postgresql; then

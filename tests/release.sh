@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the checks that only a release needs: the packages, Schemathesis, hostile clients, browsers, load
-# balancers, every workload of bench/compare at a tiny size, network faults, upgrades, and glommio.
+# Runs the checks that only a release needs: the packages, installation from git, Schemathesis, hostile clients,
+# browsers, load balancers, every workload of bench/compare at a tiny size, network faults, upgrades, and glommio.
 #
 #   bash tests/release.sh [OLD_BROKER [OLD_SOURCES]]
 #
@@ -41,6 +41,7 @@ test_on_glommio() {
 
 required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
 step "release artifacts" bash tests/package.sh
+step "installation from git" bash tests/install.sh
 step "Schemathesis" bash tests/support/schemathesis.sh
 step "dashboard" bash tests/clients/dashboard.sh
 step "JavaScript library in Chromium" bash tests/clients/browser.sh

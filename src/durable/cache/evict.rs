@@ -90,6 +90,7 @@ impl Cache {
                 self.partition_owners.remove(&partition_id);
             }
             CacheEntry::State(id) => self.remove_state(id),
+            CacheEntry::Semaphore(id) => self.remove_semaphore(id),
             CacheEntry::Discovery(key) => self.remove_discovery(key),
             CacheEntry::Lease(lease_id) => {
                 self.leases.remove(&lease_id);

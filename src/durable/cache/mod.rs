@@ -23,6 +23,7 @@ mod load;
 mod queue;
 mod ready;
 mod segments;
+mod semaphores;
 mod stall;
 mod state;
 mod usage;
@@ -86,6 +87,7 @@ pub(crate) struct Cache {
     /// `policies` has changed since the current pass began, so another must follow.
     pub(crate) needs_policy_pass: bool,
     state: StateRows,
+    semaphores: semaphores::Semaphores,
     /// Wake-ups for long polls, which the scheduler drains.
     pub(crate) signals: Vec<Signal>,
     pub(crate) leases: HashMap<Uuid, CachedLease>,
@@ -110,7 +112,7 @@ pub(crate) struct Cache {
     coarse_deadlines: BTreeMap<(i64, QueueKey, i64), RoaringTreemap>,
     /// The id of the job that fetches each load. Removing an entry discards the load's result.
     loads_in_flight: HashMap<Load, u64>,
-    /// The counter behind queue keys, discovery keys, state row ids and job ids.
+    /// The counter behind queue keys, discovery keys, and the ids of state rows, semaphores and jobs.
     last_key: u64,
 }
 

@@ -41,6 +41,7 @@ impl Cache {
 
     /// Replaces a cached row, and returns the previous one.
     pub(crate) fn replace_state(&mut self, key: &StateKey, row: StateRow) -> StateRow {
+        self.update_semaphore(key, &row);
         let (id, cached) = self.state.rows.get_mut(key).expect("validation loaded the row");
         self.usage.charge(CacheEntry::State(*id), memory_bytes(key, &row));
         std::mem::replace(cached, row)

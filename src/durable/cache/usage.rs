@@ -36,6 +36,7 @@ pub(crate) enum CacheEntry {
     Lease(Uuid),
     /// A KV entry, a timer or a tenant's usage totals.
     State(u64),
+    Semaphore(u64),
     Segment {
         partition_id: i64,
         base_offset: i64,

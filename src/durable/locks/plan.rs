@@ -6,14 +6,13 @@
 //! `engine::dispatch` calls [`Planner::locks`], which applies the changed permits through
 //! `kv::plan`. The reply is sent after the batch has committed.
 
-use serde::{Deserialize, Serialize};
-
 use crate::kv::plan::KvChanges;
 use crate::kv::scan::PrefixScan;
 use crate::queue::planner::{Plan, Planner, collect_all};
 use crate::storage::{StateKey, StateKind};
 use crate::types::{
-    KvRow, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, Reply,
+    LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, PermitValue, Reply,
+    split_permit_key,
 };
 use queen_types::limits::{LOCK_READ_PERMITS_MAX, LOCK_SLOTS_MAX};
 use queen_types::{RESPONSE_BUDGET_FULL, RequestError};
@@ -21,25 +20,14 @@ use queen_types::{RESPONSE_BUDGET_FULL, RequestError};
 /// The size of a holder in a response, without its owner.
 const HOLDER_BYTES: usize = 176;
 
-/// The KV value of a permit.
-#[derive(Default, Serialize, Deserialize)]
-struct PermitValue {
-    owner: Option<Box<str>>,
-    /// When the permit was acquired. Absent until the first renewal; the row's update time is used.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    since: Option<String>,
-}
-
-/// Parses a permit. A row that a client wrote through the KV routes may have no owner.
-fn permit_of(slot: u32, row: KvRow) -> Permit {
-    let PermitValue { owner, since } = serde_json::from_str(&row.value).unwrap_or_default();
-    let since = since.and_then(|text| text.parse::<jiff::Timestamp>().ok());
-    Permit {
-        slot,
-        owner,
-        since_us: since.map_or(row.updated_us, jiff::Timestamp::as_microsecond),
-        row,
-    }
+/// The state of a lock, as far as one operation depends on it.
+enum Found {
+    /// The slot that the operation may change, and its permit.
+    Slot(u32, Option<Permit>),
+    /// An acquire has found every slot held by others.
+    Full(Vec<Permit>),
+    /// A `get` reads the permits from PostgreSQL.
+    Unread,
 }
 
 /// The memory of the permits in a result. The rest of a result is proportional to its operation.
@@ -55,7 +43,7 @@ fn result_bytes(outcome: &LockOutcome) -> usize {
 
 impl Planner<'_> {
     pub(crate) fn locks(&mut self, ops: &[LockOp]) -> Plan<Result<Reply, RequestError>> {
-        let held = collect_all(ops.iter().map(|op| self.held_permits(op)))?;
+        let found = collect_all(ops.iter().map(|op| self.find_slot(op)))?;
         let scans = ops.iter().filter(|op| op.action == LockAction::Get).map(|op| PrefixScan {
             namespace: LOCKS_NAMESPACE.into(),
             prefix: format!("{}#", op.name).into(),
@@ -70,16 +58,22 @@ impl Planner<'_> {
 
         let mut changes = KvChanges::new();
         let mut results = Vec::new();
-        for (op, mut held) in ops.iter().zip(held) {
-            if op.action == LockAction::Get {
-                let rows = pages.next().expect("one page per scan").rows.into_iter();
-                held.extend(rows.filter_map(|(key, row)| {
-                    Some(permit_of(key.split_once('#')?.1.parse().ok()?, row))
-                }));
-                held.sort_by_key(|permit| permit.slot);
-            }
-            let outcome = self.change_lock(op, &held, &mut changes);
-            results.push((op.clone(), outcome.unwrap_or(LockOutcome::Holders(held))));
+        for (op, found) in ops.iter().zip(found) {
+            let outcome = match found {
+                Found::Slot(slot, held) => self
+                    .change_slot(op, slot, held.as_ref(), &mut changes)
+                    .unwrap_or_else(|| LockOutcome::Holders(Vec::from_iter(held))),
+                Found::Full(permits) => LockOutcome::Holders(permits),
+                Found::Unread => {
+                    let rows = pages.next().expect("one page per scan").rows.into_iter();
+                    let mut permits = Vec::from_iter(rows.filter_map(|(key, row)| {
+                        Some(Permit::from_row(split_permit_key(&key)?.1, row))
+                    }));
+                    permits.sort_by_key(|permit| permit.slot);
+                    LockOutcome::Holders(permits)
+                }
+            };
+            results.push((op.clone(), outcome));
         }
         let bytes = results.iter().map(|(_, outcome)| result_bytes(outcome)).sum();
         let budget = self.settings.responses.for_tenant(self.tenant);
@@ -96,48 +90,79 @@ impl Planner<'_> {
         StateKind::Kv.key(self.tenant, &LOCKS_NAMESPACE.into(), &op.key(slot))
     }
 
-    /// The permits in the slots that an operation may change, in slot order.
-    fn held_permits(&mut self, op: &LockOp) -> Plan<Vec<Permit>> {
-        let rows = collect_all(op.slots().map(|slot| self.live_value(&self.permit_key(op, slot))))?;
-        Ok(op.slots().zip(rows).filter_map(|(slot, row)| Some(permit_of(slot, row?))).collect())
+    fn find_slot(&mut self, op: &LockOp) -> Plan<Found> {
+        match op.action {
+            LockAction::Get => Ok(Found::Unread),
+            LockAction::Acquire { limit: 1, .. } => self.read_slot(op, 0),
+            LockAction::Acquire { limit, .. } => self.search_semaphore(op, limit),
+            LockAction::Renew { slot, .. } | LockAction::Release { slot, .. } => {
+                self.read_slot(op, slot)
+            }
+        }
     }
 
-    /// Records an acquire, renewal or release in `changes`. Returns `None` if it is denied, or for
-    /// a `get`.
-    fn change_lock(
+    fn read_slot(&mut self, op: &LockOp, slot: u32) -> Plan<Found> {
+        let row = self.live_value(&self.permit_key(op, slot))?;
+        Ok(Found::Slot(slot, row.map(|row| Permit::from_row(slot, row))))
+    }
+
+    /// Finds the owner's slot, or else the first free one.
+    fn search_semaphore(&mut self, op: &LockOp, limit: u32) -> Plan<Found> {
+        // Otherwise each request that waits behind the first would ask for every row again.
+        self.finish_validation()?;
+        let cached = self.cache.semaphore(self.tenant, &op.name).len() as u32;
+        if cached < limit {
+            let rows = (cached..limit).map(|slot| self.state(&self.permit_key(op, slot)));
+            let rows = collect_all(rows)?;
+            self.cache.extend_semaphore(self.tenant, &op.name, &rows);
+        }
+        let now_us = self.now_us;
+        let slots = &self.cache.semaphore(self.tenant, &op.name)[..limit as usize];
+        let live = slots.iter().map(|slot| slot.as_ref().filter(|one| one.row.is_live(now_us)));
+        let owner = op.owner.as_deref();
+        let own = live.clone().position(|slot| slot.is_some_and(|one| one.is_owned_by(owner)));
+        match own.or_else(|| live.clone().position(|slot| slot.is_none())) {
+            Some(slot) => self.read_slot(op, slot as u32),
+            None => {
+                let permits = Vec::from_iter(live.flatten().cloned());
+                self.batch.work += permits.len();
+                Ok(Found::Full(permits))
+            }
+        }
+    }
+
+    /// Records an acquire, renewal or release in `changes`. Returns `None` if it is denied.
+    fn change_slot(
         &mut self,
         op: &LockOp,
-        held: &[Permit],
+        slot: u32,
+        held: Option<&Permit>,
         changes: &mut KvChanges,
     ) -> Option<LockOutcome> {
-        let own = held.iter().find(|permit| op.owner.is_some() && permit.owner == op.owner);
-        let with_token = |token| held.iter().find(|permit| permit.row.version == token);
-        let (slot, ttl_us, owner, since) = match op.action {
+        let own = held.filter(|permit| permit.is_owned_by(op.owner.as_deref()));
+        let with_token = |token| held.filter(|permit| permit.row.version == token);
+        let (ttl_us, owner, since) = match op.action {
             LockAction::Get => return None,
-            LockAction::Release { slot, token } => {
+            LockAction::Release { token, .. } => {
                 with_token(token)?;
                 changes.insert(self.permit_key(op, slot), None);
                 return Some(LockOutcome::Released);
             }
-            LockAction::Acquire { ttl_us, .. } => {
-                if let Some(permit) = own {
-                    return Some(LockOutcome::Granted { permit: permit.clone(), already: true });
-                }
-                let is_free =
-                    |slot: &u32| held.get(*slot as usize).is_none_or(|permit| permit.slot != *slot);
-                (op.slots().find(is_free)?, ttl_us, &op.owner, None)
+            LockAction::Acquire { .. } if held.is_some() => {
+                return Some(LockOutcome::Granted { permit: own?.clone(), already: true });
             }
-            LockAction::Renew { slot, token, ttl_us } => {
+            LockAction::Acquire { ttl_us, .. } => (ttl_us, op.owner.as_deref(), None),
+            LockAction::Renew { token, ttl_us, .. } => {
                 // The owner's token is stale if the response to its last renewal was lost.
                 let permit = with_token(token).or(own)?;
                 let since = jiff::Timestamp::from_microsecond(permit.since_us).ok();
-                (slot, ttl_us, &permit.owner, since.map(|time| format!("{time:.6}")))
+                (ttl_us, permit.owner.as_deref(), since.map(|time| format!("{time:.6}")))
             }
         };
-        let value = PermitValue { owner: owner.clone(), since };
+        let value = PermitValue { owner: owner.map(Box::from), since };
         let json = serde_json::to_string(&value).expect("a permit is serializable");
         let row = self.new_value(json.into(), Some(ttl_us));
         changes.insert(self.permit_key(op, slot), Some(row.clone()));
-        Some(LockOutcome::Granted { permit: permit_of(slot, row), already: false })
+        Some(LockOutcome::Granted { permit: Permit::from_row(slot, row), already: false })
     }
 }

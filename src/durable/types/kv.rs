@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rust_decimal::Decimal;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use queen_types::BufferCharge;
 
@@ -216,13 +216,51 @@ impl LockOp {
     }
 }
 
+/// The lock and the slot of a key that [`LockOp::key`] returns. `l#01` is not such a key.
+pub(crate) fn split_permit_key(key: &str) -> Option<(&str, u32)> {
+    let (name, digits) = key.split_once('#')?;
+    let is_canonical = digits == "0" || !digits.starts_with(['0', '+']);
+    Some((name, digits.parse().ok().filter(|_| is_canonical)?))
+}
+
+/// The KV value of a permit.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct PermitValue {
+    pub(crate) owner: Option<Box<str>>,
+    /// When the permit was acquired. Absent until the first renewal; the row's update time is used.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) since: Option<String>,
+}
+
 /// A held slot of a lock. The row's version is the fencing token.
 #[derive(Clone, Debug)]
 pub struct Permit {
     pub(crate) slot: u32,
-    pub(crate) owner: Option<Box<str>>,
+    pub(crate) owner: Option<Arc<str>>,
     pub(crate) since_us: i64,
     pub(crate) row: KvRow,
+}
+
+impl Permit {
+    /// A row that a client wrote through the KV routes may have no owner.
+    pub(crate) fn from_row(slot: u32, row: KvRow) -> Permit {
+        let PermitValue { owner, since } = serde_json::from_str(&row.value).unwrap_or_default();
+        let since = since.and_then(|text| text.parse::<jiff::Timestamp>().ok());
+        Permit {
+            slot,
+            owner: owner.map(Arc::from),
+            since_us: since.map_or(row.updated_us, jiff::Timestamp::as_microsecond),
+            row,
+        }
+    }
+
+    pub(crate) fn is_owned_by(&self, owner: Option<&str>) -> bool {
+        owner.is_some() && self.owner.as_deref() == owner
+    }
+
+    pub(crate) fn text_bytes(&self) -> usize {
+        self.row.value.len() + self.owner.as_deref().map_or(0, str::len)
+    }
 }
 
 #[derive(Clone, Debug)]

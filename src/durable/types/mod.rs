@@ -27,7 +27,8 @@ pub use internal::{DueKind, RetentionStep, SpoolEntry, SpoolReplay, SpoolReplayR
 pub(crate) use internal::{DueStep, RetentionTarget};
 pub(crate) use kv::{
     FailedPrecondition, Increment, KvAction, KvConflict, KvOp, KvOutcome, KvPage, KvResult, KvRow,
-    KvWrite, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, parse_counter,
+    KvWrite, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, PermitValue,
+    parse_counter, split_permit_key,
 };
 pub(crate) use options::{OptionChange, OptionChanges, OptionLayer};
 pub use options::{OwnOptions, QueueOptions};

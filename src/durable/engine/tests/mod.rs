@@ -10,6 +10,7 @@ mod failures;
 mod leases;
 mod outage;
 mod reserved;
+mod semaphores;
 mod simulation;
 mod spool;
 mod state;

@@ -13,6 +13,8 @@ const ROOT_ENTRIES: &[&str] = &[
     "examples",
     "Cargo.toml",
     "Cargo.lock",
+    // npm installs from a git URL only if it is here.
+    "package.json",
     "CHANGELOG.md",
     "LICENSE",
     "README.md",
@@ -24,7 +26,7 @@ const ROOT_ENTRIES: &[&str] = &[
     "tests",
     "tuning",
 ];
-const GENERATED_DIRS: [&str; 2] = ["target", "queen-data"];
+const GENERATED_DIRS: [&str; 3] = ["target", "queen-data", "node_modules"];
 
 #[test]
 fn root_has_no_stray_entries() {

@@ -94,7 +94,7 @@ install_broker() {
   export QUEEN_URL=$url
   bin/queen reply greet '"Hello!"' &
   local worker=$! reply
-  reply=$(bin/queen request greet '"Ada"' --wait) || true
+  reply=$(bin/queen request greet '"Ada"' --wait) || say "the call failed"
   kill "$worker"
   [ "$reply" = '"Hello!"' ]
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::iter::repeat;
 use std::path::{Path, PathBuf};
 
 use crate::assert_none;
@@ -19,10 +20,30 @@ fn identifiers(text: &str) -> impl Iterator<Item = &str> {
 fn local_links(page: &File) -> impl Iterator<Item = (PathBuf, Option<&str>)> {
     let links = page.text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
     links.filter(|link| !link.contains("://")).map(|link| {
-        let (name, anchor) = link.split_once('#').map_or((link, None), |it| (it.0, Some(it.1)));
+        let (name, anchor) = split_anchor(link);
         let path = Path::new(&page.path);
         (if name.is_empty() { path.to_owned() } else { path.with_file_name(name) }, anchor)
     })
+}
+
+/// The same for each page of `docs/` that code or configuration names, as in an error message or an alert.
+fn references(file: &File) -> impl Iterator<Item = (PathBuf, Option<&str>)> {
+    let words = file.text.split(|c: char| !c.is_alphanumeric() && !"/-.#".contains(c));
+    let links = words.map(|word| split_anchor(word.trim_end_matches('.')));
+    let pages = links.filter(|(path, _)| path.starts_with("docs/") && path.ends_with(".md"));
+    pages.map(|(path, anchor)| (path.into(), anchor))
+}
+
+fn split_anchor(link: &str) -> (&str, Option<&str>) {
+    link.split_once('#').map_or((link, None), |(path, anchor)| (path, Some(anchor)))
+}
+
+/// The links of all pages and the references of all other files, with the file that has each.
+fn all_links() -> Vec<(&'static File, PathBuf, Option<&'static str>)> {
+    let (pages, sources) = pages_and_sources();
+    let links = pages.into_iter().flat_map(|page| repeat(page).zip(local_links(page)));
+    let references = sources.into_iter().flat_map(|file| repeat(file).zip(references(file)));
+    links.chain(references).map(|(file, (target, anchor))| (file, target, anchor)).collect()
 }
 
 /// The anchors that GitHub gives to the headings of a page. It numbers repeated ones.
@@ -69,33 +90,21 @@ fn documented_identifiers_exist() {
 
 #[test]
 fn links_and_references_resolve() {
-    let (pages, sources) = pages_and_sources();
-    let mut targets = Vec::new();
-    for page in &pages {
-        targets.extend(local_links(page).map(|(target, _)| (page, target)));
-    }
-    for file in &sources {
-        let words = file.text.split(|c: char| !c.is_alphanumeric() && !"/-.".contains(c));
-        let paths = words.map(|word| word.trim_end_matches('.'));
-        let references = paths.filter(|path| path.starts_with("docs/") && path.ends_with(".md"));
-        targets.extend(references.map(|path| (file, path.into())));
-    }
-    targets.retain(|(_, target)| !project_root().join(target).exists());
+    let mut links = all_links();
+    links.retain(|(_, target, _)| !project_root().join(target).exists());
     let broken =
-        targets.iter().map(|(file, target)| format!("{}: {}", file.path, target.display()));
+        links.iter().map(|(file, target, _)| format!("{}: {}", file.path, target.display()));
     assert_none("broken links", &Vec::from_iter(broken));
 }
 
 #[test]
 fn anchors_of_links_exist() {
     let mut broken = Vec::new();
-    for page in pages_and_sources().0 {
-        for (target, anchor) in local_links(page) {
-            let Some(anchor) = anchor else { continue };
-            let text = fs::read_to_string(project_root().join(&target)).unwrap_or_default();
-            if !anchors(&text).contains(anchor) {
-                broken.push(format!("{}: {}#{anchor}", page.path, target.display()));
-            }
+    for (file, target, anchor) in all_links() {
+        let Some(anchor) = anchor else { continue };
+        let text = fs::read_to_string(project_root().join(&target)).unwrap_or_default();
+        if !anchors(&text).contains(anchor) {
+            broken.push(format!("{}: {}#{anchor}", file.path, target.display()));
         }
     }
     assert_none("links to missing headings", &broken);

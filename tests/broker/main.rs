@@ -4,6 +4,7 @@
 //! All tests share one process: none may change its environment, signal handlers, CPU affinity or
 //! global `tracing` subscriber, or lower a resource limit.
 
+mod ack_and_pop;
 mod acks;
 mod activity;
 mod bounded;

@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 
-use super::queue::api::{ack, configure, extend, pop, push, put_objects};
+use super::queue::api::{ack, ack_and_pop, configure, extend, pop, push, put_objects};
 use super::types::{Autopilot, Command, Reply, TransactionOp};
 use super::{dlq, groups, kv, locks, streams, timers, transaction};
 use queen_api::write_json::put_json;
@@ -42,7 +42,9 @@ impl DurableContext {
             },
             &Command::Kv { is_single, .. } => DurableContext::Kv { is_single },
             Command::Cycle(_) | Command::Claim(_) => DurableContext::Errors(ErrorEnvelope::Stream),
-            Command::Ack(_) | Command::Extend(_) => DurableContext::Errors(ErrorEnvelope::Ack),
+            Command::Ack(_) | Command::AckAndPop { .. } | Command::Extend(_) => {
+                DurableContext::Errors(ErrorEnvelope::Ack)
+            }
             Command::Transaction(transaction)
                 if transaction.operations.iter().any(|op| matches!(op, TransactionOp::Ack(_))) =>
             {
@@ -88,6 +90,9 @@ pub fn put_reply(
         Reply::Acked(outcomes) => {
             write_json_response(200, style, out, |out| put_objects(out, outcomes, ack::put_acked))
         }
+        Reply::AckedAndPopped(outcomes, _) => write_json_response(200, style, out, |out| {
+            ack_and_pop::put_response(out, outcomes, reply.popped())
+        }),
         Reply::Transaction(outcome) => write_json_response(200, style, out, |out| {
             put_json(out, &transaction::api::TransactionResponse::new(outcome))
         }),

@@ -66,6 +66,10 @@ impl Activity {
         self.now_us = now_us;
     }
 
+    pub(crate) fn pops_paused(&self) -> bool {
+        self.pops_paused
+    }
+
     /// Consumers cannot use a queue while pops are paused, so idle periods restart afterwards.
     pub(crate) fn set_pops_paused(&mut self, paused: bool) {
         if std::mem::replace(&mut self.pops_paused, paused) || paused {

@@ -53,7 +53,7 @@ impl BatchPolicy {
         match &*request.command {
             Command::Push(items) => items.len(),
             Command::Pop(pop) => self.popped.min(pop.batch as usize).max(1),
-            Command::Ack(acks) => acks.len(),
+            Command::Ack(acks) | Command::AckAndPop { acks, .. } => acks.len(),
             Command::Transaction(transaction) => transaction.operations.len().max(1),
             Command::Kv { ops, .. } => ops.len(),
             Command::Timers { ops, .. } => ops.len(),

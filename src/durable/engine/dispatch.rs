@@ -49,6 +49,7 @@ pub(super) fn plan(
             }
         },
         Command::Ack(acks) => planner.ack(acks)?.map(Reply::Acked),
+        Command::AckAndPop { acks, pop } => planner.ack_and_pop(acks, pop)?,
         Command::Transaction(transaction) => planner.transaction(transaction)?,
         Command::Kv { ops, .. } => planner.kv(ops)?,
         Command::Timers { ops, .. } => planner.timers(ops)?,
@@ -135,7 +136,7 @@ pub(super) fn order_keys(tenant: TenantId, command: &Command) -> Vec<u64> {
     let dead_letters = || vec![key((tenant, "dead letters"))];
     let mut keys = match command {
         Command::Push(items) => items.iter().map(of_push).collect(),
-        Command::Ack(acks) => acks.iter().map(of_ack).collect(),
+        Command::Ack(acks) | Command::AckAndPop { acks, .. } => acks.iter().map(of_ack).collect(),
         Command::Transaction(transaction) => {
             transaction.operations.iter().map(of_operation).collect()
         }

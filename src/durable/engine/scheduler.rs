@@ -119,7 +119,11 @@ impl Entry {
     fn can_be_split(&self) -> bool {
         matches!(
             *self.request.command,
-            Command::Push(_) | Command::Ack(_) | Command::Transaction(_) | Command::Cycle(_)
+            Command::Push(_)
+                | Command::Ack(_)
+                | Command::AckAndPop { .. }
+                | Command::Transaction(_)
+                | Command::Cycle(_)
         )
     }
 }

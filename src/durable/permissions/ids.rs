@@ -42,7 +42,9 @@ impl<'a> Ids<'a> {
 pub(crate) fn check(planner: &mut Planner<'_>, command: &Command, scope: &Scope) -> Plan<Checked> {
     let mut ids = Ids::default();
     match command {
-        Command::Ack(acks) => ids.partitions.extend(acks.iter().filter_map(|ack| ack.partition_id)),
+        Command::Ack(acks) | Command::AckAndPop { acks, .. } => {
+            ids.partitions.extend(acks.iter().filter_map(|ack| ack.partition_id))
+        }
         Command::Extend(extend) => ids.leases = std::slice::from_ref(&extend.lease_id),
         Command::Transaction(transaction) => ids.add_transaction(transaction),
         Command::Cycle(cycle) => {

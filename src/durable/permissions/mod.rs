@@ -43,6 +43,7 @@ fn check_names(command: &mut Command, scope: &Scope) -> Result<(), ScopeDenied> 
             items.iter().try_for_each(|item| scope.permit(Durable, Produce, &item.queue))
         }
         Command::Pop(pop) => restrict_pop(&mut pop.target, scope),
+        Command::AckAndPop { pop, .. } => restrict_pop(&mut pop.target, scope),
         Command::Transaction(transaction) => check_transaction(transaction, scope),
         Command::Cycle(cycle) => check_transaction(&cycle.transaction, scope),
         Command::Kv { ops, .. } => ops.iter().try_for_each(|op| check_kv(op, scope)),

@@ -5,6 +5,7 @@
 //! methods to its type.
 
 pub(super) mod ack;
+mod ack_and_pop;
 pub mod api;
 pub(super) mod batch;
 mod configure;

@@ -23,6 +23,11 @@ pub enum Command {
     Push(Vec<PushItem>),
     Pop(Pop),
     Ack(Vec<Ack>),
+    /// Acks, and a pop from a queue that follows them without waiting.
+    AckAndPop {
+        acks: Vec<Ack>,
+        pop: Box<Pop>,
+    },
     Extend(Extend),
     Transaction(Transaction),
     /// Key-value operations. `is_single` marks a route that names one key in its path.
@@ -115,7 +120,7 @@ impl Command {
         };
         match self {
             Command::Push(items) => items.iter().map(of_push).sum(),
-            Command::Ack(acks) => acks.iter().map(of_ack).sum(),
+            Command::Ack(acks) | Command::AckAndPop { acks, .. } => acks.iter().map(of_ack).sum(),
             Command::Transaction(transaction) => of_transaction(transaction),
             Command::Cycle(cycle) => of_transaction(&cycle.transaction),
             _ => 0,

@@ -27,6 +27,8 @@ pub enum Reply {
     Popped(Box<Popped>),
     /// One outcome per ack, in request order.
     Acked(Vec<AckOutcome>),
+    /// As `Acked`, with the result of the pop unless that was skipped.
+    AckedAndPopped(Vec<AckOutcome>, Option<Box<Popped>>),
     Extended(Extended),
     Transaction(Box<TransactionOutcome>),
     Kv(Result<Vec<KvResult>, Box<FailedPrecondition>>),
@@ -81,6 +83,14 @@ pub(crate) enum PushStatus {
 }
 
 impl Reply {
+    /// The result of the request's pop, if it has one.
+    pub fn popped(&self) -> Option<&Popped> {
+        match self {
+            Reply::Popped(popped) | Reply::AckedAndPopped(_, Some(popped)) => Some(popped),
+            _ => None,
+        }
+    }
+
     /// The reply to a long poll that ends without examining its queues.
     pub(crate) fn empty_pop(group: &str) -> Reply {
         Reply::Popped(Box::new(Popped {

@@ -28,6 +28,7 @@ const CASES: &str = r#"
 durable.consume.hidden | POST /api/v1/lease/$LEASE/extend {"seconds":7200}
 durable.consume.hidden | POST /api/v1/ack {"transactionId":"m1","partitionId":"$PARTITION","leaseId":"$LEASE"}
 durable.consume.hidden durable.consume.second | POST /api/v1/ack/batch {"acknowledgments":[{"transactionId":"m2","partitionId":"$PARTITION"},{"transactionId":"s","partitionId":"$SECOND"}]}
+durable.consume.hidden durable.consume.other | POST /api/v1/ack/next/other {"acknowledgments":[{"transactionId":"m2","partitionId":"$PARTITION"}]}
 durable.consume.hidden durable.produce.a | POST /api/v1/transaction {"operations":[{"type":"push","queue":"a"}],"requiredLeases":["$LEASE"]}
 durable.consume.hidden durable.produce.a durable.produce.b kv.produce.n kv.consume.m | POST /api/v1/transaction {"operations":[{"type":"push","queue":"a"},{"type":"ack","transactionId":"m3","partitionId":"$PARTITION"}],"kv":[{"op":"put","ns":"n","key":"t","value":1,"forever":true},{"op":"get","ns":"m","key":"k"}],"timers":[{"op":"schedule","queue":"b","timerKey":"k","delayMs":9e8,"txn":"t","payload":"MQ=="}]}
 durable.produce.a durable.produce.b | POST /api/v1/push {"items":[{"queue":"a"},{"queue":"b"}]}

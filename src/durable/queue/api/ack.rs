@@ -29,7 +29,7 @@ pub fn ack(request: &Request<'_>) -> Result<Command, ApiError> {
 
 /// Responds with 200 and one result per ack. Acks succeed or fail individually.
 pub fn ack_batch(request: &Request<'_>) -> Result<Command, ApiError> {
-    decode_batch(request.body).map(Command::Ack)
+    decode_batch(request.body, None).map(Command::Ack)
 }
 
 /// An ack before validation. The outer `Option`s detect duplicate keys; the inner ones are JSON
@@ -82,7 +82,7 @@ impl<'a> Fields<'a> for AckFields<'a> {
 
 #[derive(Default, JsonSchema)]
 #[schemars(rename = "AckBatch")]
-struct BatchBody<'a> {
+pub(super) struct BatchBody<'a> {
     #[schemars(with = "Vec<AckFields<'a>>")]
     acknowledgments: Option<Vec<AckFields<'a>>>,
     /// The consumer group. Defaults to `__QUEUE_MODE__`.
@@ -114,15 +114,18 @@ fn decode(body: BodyBytes<'_>) -> Result<Vec<Ack>, ApiError> {
     Ok(vec![fields.validate(None, str::to_owned)?])
 }
 
-/// Decodes a batch. An ack's own `consumerGroup` overrides the top-level one.
-fn decode_batch(body: BodyBytes<'_>) -> Result<Vec<Ack>, ApiError> {
+/// Decodes a batch. An ack's own `consumerGroup` overrides the top-level one, and that `default_group`.
+pub(super) fn decode_batch(
+    body: BodyBytes<'_>,
+    default_group: Option<&str>,
+) -> Result<Vec<Ack>, ApiError> {
     let fields: BatchBody<'_> = parse_body(body).map_err(ApiError::bad_request)?;
     let acks = required(fields.acknowledgments, || "acknowledgments".to_owned())?;
     let group = fields.group.flatten();
     let acks = acks.into_iter().enumerate();
     let validated = acks.map(|(position, ack)| {
         let field_path = |field: &str| format!("acknowledgments[{position}].{field}");
-        ack.validate(group.as_deref(), field_path)
+        ack.validate(group.as_deref().or(default_group), field_path)
     });
     validated.collect()
 }
@@ -301,7 +304,7 @@ mod tests {
     }
 
     fn batch(body: &str) -> Result<Vec<Ack>, ApiError> {
-        decode_batch(BodyBytes::borrowed(body.as_bytes()))
+        decode_batch(BodyBytes::borrowed(body.as_bytes()), None)
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Push, pop and ack are hot paths and use hand-written codecs; the other routes use serde derive.
 
 pub mod ack;
+pub mod ack_and_pop;
 pub mod configure;
 pub mod delete;
 pub mod extend;

@@ -64,7 +64,7 @@ const KEYS: [&str; 15] = [
 ];
 
 /// Decodes the query string. If the path names no queue, `namespace` and `task` select the queues.
-fn decode(
+pub(super) fn decode(
     target: Option<PopTarget>,
     query: &[u8],
     default_timeout_ms: u64,
@@ -235,10 +235,7 @@ fn put_popped(out: &mut BytesMut, popped: &Popped, autopilot: Option<Autopilot>)
     put(out, "\"");
     put_lease(out, popped);
     put(out, ",\"messages\":[");
-    let mut is_first = true;
-    for claim in &popped.claims {
-        put_claim(out, popped, claim, &mut is_first);
-    }
+    put_messages(out, popped);
     put(out, "]");
     put_member(out, "partitionsClaimed", popped.claims.len() as u64);
     if let Some(Autopilot { partitions, batch }) = autopilot {
@@ -246,6 +243,14 @@ fn put_popped(out: &mut BytesMut, popped: &Popped, autopilot: Option<Autopilot>)
         put_number(out, partitions);
         put_member(out, "batch", u64::from(batch));
         put(out, "}");
+    }
+}
+
+/// Writes the elements of `messages`.
+pub(super) fn put_messages(out: &mut BytesMut, popped: &Popped) {
+    let mut is_first = true;
+    for claim in &popped.claims {
+        put_claim(out, popped, claim, &mut is_first);
     }
 }
 

@@ -117,3 +117,24 @@ pub(crate) struct AckResult {
     /// The sum of the pauses between a message's retries. Only for an ack with `defaultRetryLimit`.
     retry_window_ms: Option<u64>,
 }
+
+#[derive(JsonSchema)]
+#[schemars(rename_all = "camelCase")]
+pub(crate) struct AckAndPopParams {
+    /// A group that has popped from this queue before. Defaults to `__QUEUE_MODE__`.
+    consumer_group: Option<String>,
+    /// As for a pop.
+    batch: Option<u32>,
+    /// As for a pop.
+    partitions: Option<u32>,
+    /// As for a pop.
+    autopilot: Option<bool>,
+    /// As for a pop.
+    lease_seconds: Option<u32>,
+}
+
+#[derive(JsonSchema)]
+pub(crate) struct AckAndPopResponse {
+    results: Vec<AckResult>,
+    messages: Vec<DeliveredMessage>,
+}

@@ -1,0 +1,42 @@
+//! Plans a worker's acks together with the pop of its next messages, so that both share a request
+//! and a commit.
+//!
+//! The acks never wait for the pop, or fail because of it. A pop that would have to wait or fail
+//! takes nothing. The loads for its cache misses still start, so the worker's next pop finds them.
+
+use super::planner::{Plan, Planner};
+use super::pop::PopOutcome;
+use crate::types::{Ack, Pop, PopTarget, Popped, Reply};
+use queen_types::RequestError;
+
+impl Planner<'_> {
+    pub(crate) fn ack_and_pop(
+        &mut self,
+        acks: &[Ack],
+        pop: &Pop,
+    ) -> Plan<Result<Reply, RequestError>> {
+        Ok(self.ack(acks)?.map(|outcomes| {
+            // A worker still has to deal with the job of a rejected ack, so it has no slot for another.
+            let is_accepted = outcomes.iter().all(|outcome| outcome.error.is_none());
+            let popped = if is_accepted { self.pop_if_ready(pop) } else { None };
+            Reply::AckedAndPopped(outcomes, popped.map(Box::new))
+        }))
+    }
+
+    fn pop_if_ready(&mut self, pop: &Pop) -> Option<Popped> {
+        let PopTarget::Queue(name) = &pop.target else {
+            unreachable!("the route names a queue");
+        };
+        if self.cache.activity.pops_paused() {
+            return None;
+        }
+        // Registering a group can take a task, which this request does not wait for.
+        let queue = self.queue(name).ok()?;
+        self.group(queue, &pop.group).ok()??;
+        self.cache.record_pop(self.tenant, &pop.target);
+        match self.pop(pop, self.now_us..self.now_us).ok()? {
+            PopOutcome::Done(popped) => popped.ok(),
+            PopOutcome::Empty | PopOutcome::Filling { .. } => None,
+        }
+    }
+}

@@ -129,25 +129,6 @@ impl Client {
         }
     }
 
-    /// Prints a listing that is paged by `offset`. It reads until a page is empty, because the
-    /// response size limit can shorten any page.
-    pub(super) fn list_by_offset(
-        &self,
-        path: &str,
-        pointer: &str,
-        columns: &[Column],
-    ) -> CliResult {
-        let mut rows = Rows::new(&self.options, columns);
-        let mut offset = 0;
-        loop {
-            let page: Json = self.get(&format!("{path}&limit={PAGE_ROWS}&offset={offset}"))?;
-            match rows.add(json::at(&page, pointer))? {
-                0 => return rows.finish(),
-                count => offset += count,
-            }
-        }
-    }
-
     pub(super) fn queue_path(&self, queue: &str) -> String {
         let base = if self.options.ephemeral { "ephemeral/queue" } else { "resources/queues" };
         format!("{base}/{}", escape(queue))

@@ -5,13 +5,23 @@ use serde_json::{Value, json};
 
 use super::admin::filter;
 use super::args::{BlockerArgs, GroupCommand};
-use super::client::{Client, escape};
+use super::client::{Client, PAGE_ROWS, escape};
 use super::json::Json;
-use super::output::{self, confirm};
+use super::output::{self, Column, Rows, confirm};
 use super::{CliError, CliResult, lookup, queues};
 
 /// The most partitions that an error names.
 const NAMED_PARTITIONS_MAX: usize = 10;
+
+const COLUMNS: &[Column] = &[
+    ("QUEUE", "/queueName"),
+    ("GROUP", "/name"),
+    ("STATE", "/state"),
+    ("PENDING", "/totalLag"),
+    ("OLDEST PENDING (S)", "/maxTimeLag"),
+    ("NO PROGRESS (S)", "/noProgressSeconds"),
+    ("LEASES", "/members"),
+];
 
 pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
     match command {
@@ -24,19 +34,7 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
                 &[("GROUP", "/group"), ("READY", "/pending"), ("SKIPPED", "/skipped")],
             )
         }
-        GroupCommand::List { queue } => client.list_by_offset(
-            &format!("consumer-groups?{}", filter("queue", queue)),
-            "",
-            &[
-                ("QUEUE", "/queueName"),
-                ("GROUP", "/name"),
-                ("STATE", "/state"),
-                ("PENDING", "/totalLag"),
-                ("OLDEST PENDING (S)", "/maxTimeLag"),
-                ("NO PROGRESS (S)", "/noProgressSeconds"),
-                ("LEASES", "/members"),
-            ],
-        ),
+        GroupCommand::List { queue } => list(client, queue),
         GroupCommand::Show { queue, group } => queues::show_group(client, &queue, &group),
         GroupCommand::Seek { queue, group, position, create } => {
             seek(client, &queue, &group, &position, create)
@@ -49,6 +47,28 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
             let sentence = format!("Deleted the group {label} from {queue}.");
             client.remove(&client.group_path(&queue, &group), "deleted", "group", &sentence)
         }
+    }
+}
+
+/// The fields by which the listing is sorted.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct GroupKey {
+    queue_name: String,
+    name: String,
+}
+
+fn list(client: &Client, queue: Option<String>) -> CliResult {
+    let path = format!("consumer-groups?limit={PAGE_ROWS}&{}", filter("queue", queue));
+    let mut rows = Rows::new(&client.options, COLUMNS);
+    let mut after = String::new();
+    loop {
+        let page: Json = client.get(&format!("{path}{after}"))?;
+        rows.add(&page)?;
+        let keys: Vec<GroupKey> = serde_json::from_str(page.get())?;
+        let Some(last) = keys.get(PAGE_ROWS - 1) else { return rows.finish() };
+        after =
+            format!("&afterQueue={}&afterGroup={}", escape(&last.queue_name), escape(&last.name));
     }
 }
 

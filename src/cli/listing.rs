@@ -17,11 +17,14 @@ pub(super) struct Layout {
     rows_field: &'static str,
     /// The name, and then the others by importance, because a narrow terminal omits the last ones.
     columns: &'static [Column],
+    /// What is missing if the broker has no room for further statistics.
+    when_capped: &'static str,
 }
 
 pub(super) const SERVICES: Layout = Layout {
     noun: "service",
     rows_field: "services",
+    when_capped: "the calls of further services count under *",
     columns: &[
         ("SERVICE", "/service", text),
         ("CALLS/S", "/callsPerSecond", decimal),
@@ -40,6 +43,7 @@ pub(super) const SERVICES: Layout = Layout {
 pub(super) const WORKERS: Layout = Layout {
     noun: "worker",
     rows_field: "workerList",
+    when_capped: "further workers are missing",
     columns: &[
         ("WORKER", "/id", text),
         ("CLIENT", "/client", text),
@@ -58,6 +62,7 @@ pub(super) const WORKERS: Layout = Layout {
 pub(super) const TOPICS: Layout = Layout {
     noun: "topic",
     rows_field: "queues",
+    when_capped: "further topics are missing",
     columns: &[
         ("TOPIC", "/queue", text),
         ("SUBSCRIBERS", "/subscribers", text),
@@ -71,6 +76,7 @@ pub(super) const TOPICS: Layout = Layout {
 pub(super) const QUEUES: Layout = Layout {
     noun: "queue",
     rows_field: "queues",
+    when_capped: "only `queen queue list [PREFIX]` has all durable queues",
     columns: &[
         ("QUEUE", "/queue", text),
         ("CLASS", "/class", text),
@@ -157,9 +163,7 @@ impl Listing {
             lines.push(format!("Showing {shown} of {bound}{}.", output::count(total, noun)));
         }
         if self.is_capped() {
-            lines.push(format!(
-                "Statistics are capped: the calls of further {noun}s count under *."
-            ));
+            lines.push(format!("Statistics are capped: {}.", self.layout.when_capped));
         }
         lines
     }

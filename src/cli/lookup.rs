@@ -66,20 +66,13 @@ pub(super) fn require_durable_queue(client: &Client, queue: &str) -> CliResult {
 }
 
 pub(super) fn require_group(client: &Client, queue: &str, group: &str) -> CliResult {
-    let path = format!("consumer-groups?queue={}&limit=1000", escape(queue));
-    let mut names = Vec::new();
-    loop {
-        let page: Value = client.get(&format!("{path}&offset={}", names.len()))?;
-        let rows = elements(&page);
-        if rows.iter().any(|row| row["name"] == group) {
-            return Ok(());
-        }
-        if rows.is_empty() {
-            break;
-        }
-        names.extend(rows.iter().map(|row| row["name"].as_str().unwrap_or_default().to_owned()));
+    // One page holds more groups than a queue may have.
+    let page: Value = client.get(&format!("consumer-groups?queue={}", escape(queue)))?;
+    let names = elements(&page).iter().filter_map(|row| row["name"].as_str());
+    if names.clone().any(|name| name == group) {
+        return Ok(());
     }
-    let remedy = match closest_name(group, names.iter().map(String::as_str)) {
+    let remedy = match closest_name(group, names) {
         Some(name) => format!("did you mean {name}? To create it, add --create"),
         None => "to create it, add --create".to_owned(),
     };

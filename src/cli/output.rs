@@ -91,8 +91,8 @@ impl<'a> Rows<'a> {
         Rows { columns, table: (!options.json).then_some(table), sample_age_s: None }
     }
 
-    /// Adds the elements of a JSON array, and returns their number.
-    pub(super) fn add(&mut self, array: &RawValue) -> CliResult<usize> {
+    /// Adds the elements of a JSON array.
+    pub(super) fn add(&mut self, array: &RawValue) -> CliResult {
         let rows: Vec<&RawValue> = serde_json::from_str(array.get())?;
         for row in &rows {
             let is_partial = json::decode(row, "/partial") == Some(true);
@@ -109,7 +109,7 @@ impl<'a> Rows<'a> {
                 None => json_line(row)?,
             }
         }
-        Ok(rows.len())
+        Ok(())
     }
 
     pub(super) fn finish(self) -> CliResult {

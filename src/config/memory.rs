@@ -6,7 +6,9 @@
 use super::Config;
 use super::parse::Loader;
 use super::settings::{Settings, TOTAL_BYTES_MAX, TOTAL_BYTES_MIN};
-use queen_types::limits::{ENGINE_ITEM_BYTES_MAX, LINKS_BYTES_MAX, READ_BYTES_MAX, SHARDS_MAX};
+use queen_types::limits::{
+    ENGINE_ITEM_BYTES_MAX, LINKS_BYTES_MAX, MONITORED_QUEUES_MAX, READ_BYTES_MAX, SHARDS_MAX,
+};
 use queen_types::{UserLimits, UserTotals};
 
 const MIB: u64 = 1 << 20;
@@ -46,6 +48,12 @@ impl MemoryTotal {
     /// The size of the payloads after which a fetch or listing ends.
     pub fn page_bytes(self) -> i64 {
         self.fraction(256).min(READ_BYTES_MAX as u64) as i64
+    }
+
+    /// The most durable queues with statistics in memory. Each takes up to 4 KiB, in the engine's
+    /// meter and in the samples and snapshots of monitoring.
+    pub fn monitored_queues_max(self) -> usize {
+        self.fraction(32 << 10).min(MONITORED_QUEUES_MAX as u64) as usize
     }
 
     /// The limit on the unsent small frames of all links to other brokers.

@@ -89,6 +89,11 @@ impl Failures {
         });
     }
 
+    /// Whether a group has failures that its successes have not offset.
+    pub(crate) fn is_recent(&self) -> bool {
+        self.by_group.values().any(|series| series.score + series.streak > 0)
+    }
+
     pub(crate) fn is_failing(&self, group_id: i64) -> bool {
         self.by_group.get(&group_id).is_some_and(|series| series.is_failing)
     }

@@ -181,14 +181,16 @@ pub struct EngineStatus {
 }
 
 impl EngineStatus {
-    /// Creates the status of each log group's engine.
-    pub fn per_group(log_groups: LogGroups) -> Vec<Arc<EngineStatus>> {
+    /// Creates the status of each log group's engine, which counts the traffic of up to
+    /// `queues_max` queues.
+    pub fn per_group(log_groups: LogGroups, queues_max: usize) -> Vec<Arc<EngineStatus>> {
         let shared = EngineStatus::default();
         let status = |_| EngineStatus {
             pauses: shared.pauses.clone(),
             pauses_loaded: shared.pauses_loaded.clone(),
             policies: shared.policies.clone(),
             disk_reserve: Arc::clone(&shared.disk_reserve),
+            queue_meter: QueueMeter::new(queues_max),
             ..EngineStatus::default()
         };
         log_groups.all().map(status).map(Arc::new).collect()
@@ -333,6 +335,11 @@ impl EngineStatus {
     /// Message counts since startup.
     pub fn traffic(&self) -> Traffic {
         lock(&self.meter).total
+    }
+
+    /// The traffic of all queues since startup, including those that are no longer visited.
+    pub fn queue_traffic(&self) -> QueueTraffic {
+        self.queue_meter.total()
     }
 
     /// Visits the recently used queues, if this broker leads the log group.

@@ -82,13 +82,14 @@ impl Status {
         Status {
             off_reason: Some(reason.to_owned()),
             is_intentionally_off: is_intended,
-            ..Status::starting(LogGroups(1))
+            ..Status::starting(LogGroups(1), 0)
         }
     }
 
-    /// The status of a broker that has not connected yet.
-    pub fn starting(log_groups: LogGroups) -> Status {
-        let engines = EngineStatus::per_group(log_groups);
+    /// The status of a broker that has not connected yet. Each engine counts the traffic of up to
+    /// `queues_max` queues.
+    pub fn starting(log_groups: LogGroups, queues_max: usize) -> Status {
+        let engines = EngineStatus::per_group(log_groups, queues_max);
         Status {
             durable: Arc::clone(&engines[0]),
             engines,
@@ -169,7 +170,7 @@ mod tests {
 
     #[test]
     fn either_connection_degrades_health() {
-        let status = Status::starting(LogGroups(1));
+        let status = Status::starting(LogGroups(1), 0);
         let connections = [&status.durable.connection, &status.catalog.connection];
         for connection in connections {
             connection.write_succeeded();

@@ -219,6 +219,9 @@ pub const DUE_STEP_MAX: usize = 128;
 /// Queues per storage class that have their own Prometheus series.
 pub const QUEUE_SERIES_MAX: usize = 200;
 
+/// Durable queues whose statistics a broker keeps in memory. A small `QUEEN_MEMORY_BYTES` lowers it.
+pub const MONITORED_QUEUES_MAX: usize = 131_072;
+
 /// Length of the accept queue. The kernel caps it at `net.core.somaxconn`.
 pub const LISTEN_BACKLOG: u32 = 4_096;
 

@@ -57,7 +57,7 @@ impl Harness {
             group_expires_ms: None,
             max_ttl_ms: None,
         }));
-        let status = Arc::new(Status::starting(queen_types::LogGroups(1)));
+        let status = Arc::new(Status::starting(queen_types::LogGroups(1), 0));
         status.catalog.connection.set_connected();
         let (sender, inbox) = crossbeam_channel::bounded(ENGINE_REQUESTS_MAX);
         let handle = EngineHandle::new(vec![crossbeam_channel::bounded(0).0], sender, status);

@@ -32,7 +32,7 @@ pub(super) struct ResultCache<T>(Mutex<State<T>>);
 struct State<T> {
     /// One tenant may use a quarter.
     bytes_max: usize,
-    /// A list suffices: the workers complete only a few dozen slow queries per TTL.
+    /// A list suffices: the workers complete at most a few thousand such queries per TTL.
     entries: Vec<Entry<T>>,
     /// Indexed by [`generation_index`], so that an invalidation affects few other tenants.
     generations: [u64; GENERATIONS],

@@ -22,6 +22,8 @@ use queen_types::{LogGroup, TenantId};
 
 /// Results that take less time than this to compute are not cached.
 const SLOW_QUERY: Duration = Duration::from_millis(250);
+/// The same for `query_shared`. It bounds the number of cached results.
+const SHARED_QUERY: Duration = Duration::from_millis(5);
 
 /// Results of tenants with fewer partitions are not cached. Such a query is slow only when the
 /// server is busy, which must not cost a small deployment its read-your-writes listings.
@@ -62,6 +64,11 @@ impl QueryContext<'_> {
     /// Payload bytes after which a fetch or listing ends.
     pub(crate) fn page_bytes(&self) -> i64 {
         self.config.page_bytes
+    }
+
+    /// The most queues, namespaces or tasks whose statistics one response holds.
+    pub(crate) fn monitored_queues_max(&self) -> usize {
+        self.config.monitored_queues_max
     }
 
     /// Runs a statement, preparing it on first use. Each statement sees its own snapshot. The rows
@@ -121,8 +128,28 @@ impl QueryContext<'_> {
         sql: &'static str,
         params: Params<'_>,
     ) -> QueryResult<Arc<[Row]>> {
+        self.query_and_cache(sql, params, SLOW_QUERY)
+    }
+
+    /// Like [`query_cached`](Self::query_cached), but for much faster statements too. Only this
+    /// method reuses their rows.
+    pub(crate) fn query_shared(
+        &mut self,
+        sql: &'static str,
+        params: Params<'_>,
+    ) -> QueryResult<Arc<[Row]>> {
+        self.query_and_cache(sql, params, SHARED_QUERY)
+    }
+
+    fn query_and_cache(
+        &mut self,
+        sql: &'static str,
+        params: Params<'_>,
+        run_time_min: Duration,
+    ) -> QueryResult<Arc<[Row]>> {
         self.is_statistics = true;
-        let key = CacheKey { tenant: self.tenant, sql, params: format!("{params:?}") };
+        let params_text = format!("{params:?} {run_time_min:?}");
+        let key = CacheKey { tenant: self.tenant, sql, params: params_text };
         let started = Instant::now();
         if let Some((rows, age)) = self.cache.get(&key, started) {
             self.cache_age = self.cache_age.max(age);
@@ -132,7 +159,7 @@ impl QueryContext<'_> {
         let generation = self.cache.generation(self.tenant);
         let rows: Arc<[Row]> = self.query(sql, params)?.into();
         let finished = Instant::now();
-        if finished - started >= SLOW_QUERY && self.has_many_partitions()? {
+        if finished - started >= run_time_min && self.has_many_partitions()? {
             let bytes = rows.iter().map(row_bytes).sum();
             self.cache.insert(key, Arc::clone(&rows), bytes, generation, finished);
         }

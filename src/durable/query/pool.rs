@@ -58,6 +58,8 @@ pub struct QueryConfig {
     pub response_budget: BufferBudget,
     /// Payload bytes after which a fetch or listing ends. The result cache holds eight times as much.
     pub page_bytes: i64,
+    /// The most queues, namespaces or tasks whose statistics a sample or a response holds.
+    pub monitored_queues_max: usize,
     /// Whether a tenant is limited to its share of the workers and slots.
     pub has_tenancy: bool,
     /// Time without progress after which a consumer group is stuck or idle.

@@ -6,3 +6,5 @@ pub mod large;
 pub(crate) mod progress;
 pub mod sampler;
 mod store;
+mod sums;
+mod tenant_sample;

@@ -1,8 +1,8 @@
 //! Samples queue backlogs, group progress, timer lag, the oldest open transaction and the size of the
 //! database, for monitoring. A *log group* is a set of tenants that share one leader.
 
-use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio_postgres::Row;
@@ -11,15 +11,17 @@ use uuid::Uuid;
 pub use super::progress::GroupState;
 use super::progress::{GroupSelector, GroupStats, Progress, duration};
 use super::store::{QueueSelector, QueueStats};
+pub use super::tenant_sample::{Omitted, StuckGroups, TenantSample};
+use super::tenant_sample::{Room, Selection};
 use crate::query::{QueryConfig, QueryContext, QueryError, QueryResult, Worker};
+use crate::status::EngineStatus;
+use crate::types::QueueName;
 use queen_postgres::DbError;
 use queen_types::{LogGroup, LogGroups, TenantId};
 
 /// Queues per transaction, so that the sampler holds no snapshot for long.
 const PAGE_QUEUES: usize = 256;
 const PAGE_GROUPS: usize = 256;
-/// Maximum number of troubled groups to report per tenant.
-const TROUBLED_GROUPS_MAX: usize = 1_000;
 /// After this many queues of a tenant have failed, perhaps by timing out, its others are not tried.
 const FAILURES_MAX: usize = 3;
 /// The sample of a large queue counts as missing from this age.
@@ -53,18 +55,33 @@ pub struct Backlog {
     pub is_missing: bool,
 }
 
-/// The queues and the troubled groups of one tenant.
-#[derive(Debug, Default)]
-pub struct TenantSample {
-    pub queues: Vec<(String, Backlog)>,
-    /// The worst groups: the critical ones first, then by state, and then by lag.
-    pub groups: Vec<TroubledGroup>,
-}
+impl Backlog {
+    fn of(queue: &QueueStats, new_dead_letters: u64) -> Backlog {
+        Backlog {
+            depth: queue.messages.total as u64,
+            lag: queue.messages.pending as u64,
+            oldest_age: duration(queue.totals.time_lag_us.max),
+            delay_s: queue.options.delay_s.max(queue.options.window_s),
+            dead_letters: queue.messages.dead_letter as u64,
+            new_dead_letters,
+            max_size: Some(queue.options.max_size).filter(|&limit| limit > 0),
+            drops_oldest: queue.options.overflow_size().is_some(),
+            has_leases: queue.totals.leases > 0,
+            sample_age_s: queue.sampling.map_or(0, |sampling| sampling.stats_age),
+            is_missing: queue
+                .sampling
+                .is_some_and(|sampling| sampling.partial || sampling.stats_age >= SAMPLE_AGE_MAX_S),
+        }
+    }
 
-impl TenantSample {
-    fn rank_groups(&mut self) {
-        self.groups.sort_by_key(|one| (!one.is_critical, one.state, Reverse(one.lag)));
-        self.groups.truncate(TROUBLED_GROUPS_MAX);
+    /// Adds the counts of another queue, and takes the higher ages.
+    pub fn add(&mut self, other: &Backlog) {
+        self.depth += other.depth;
+        self.lag += other.lag;
+        self.dead_letters += other.dead_letters;
+        self.new_dead_letters += other.new_dead_letters;
+        self.oldest_age = self.oldest_age.max(other.oldest_age);
+        self.sample_age_s = self.sample_age_s.max(other.sample_age_s);
     }
 }
 
@@ -132,6 +149,8 @@ impl TroubledGroup {
 pub struct DatabaseSampler {
     worker: Worker,
     log_groups: LogGroups,
+    engines: Vec<Arc<EngineStatus>>,
+    queues_max: usize,
     /// When each open transaction was first seen, by virtual transaction id.
     first_seen: HashMap<String, Instant>,
 }
@@ -145,6 +164,8 @@ impl DatabaseSampler {
         DatabaseSampler {
             worker: Worker::standalone(config),
             log_groups: LogGroups(config.engines.len()),
+            engines: config.engines.clone(),
+            queues_max: config.monitored_queues_max,
             first_seen: HashMap::new(),
         }
     }
@@ -185,80 +206,138 @@ impl DatabaseSampler {
         })
     }
 
-    /// Samples the queues and groups of a tenant. A queue that cannot be read is marked as missing.
+    /// Samples the queues and groups of each tenant in `log_groups`. A queue that cannot be read is
+    /// marked as missing. If there is no room for all queues, those in `opened` are kept first.
     ///
     /// # Errors
     /// The connection failed, or the queues cannot even be listed.
-    pub fn sample_tenant(&mut self, tenant: TenantId) -> QueryResult<TenantSample> {
-        match self.sample_queues(tenant, None) {
-            Err(error) if is_data_error(&error) => self.sample_separately(tenant),
-            result => result,
-        }
-    }
-
-    fn sample_separately(&mut self, tenant: TenantId) -> QueryResult<TenantSample> {
-        let sql = "SELECT name FROM queen.durable_queue WHERE tenant = $1";
-        let names = self
-            .worker
-            .execute(tenant, |context| context.query_statistics(sql, &[&context.tenant_uuid()]))?;
-        let mut sample = TenantSample::default();
-        let mut failures = 0;
-        for row in names {
-            let name: String = row.try_get("name")?;
-            if failures < FAILURES_MAX {
-                match self.sample_queues(tenant, Some(&name)) {
-                    Ok(one) => {
-                        sample.queues.extend(one.queues);
-                        sample.groups.extend(one.groups);
-                        continue;
-                    }
-                    Err(error) if is_data_error(&error) => {
-                        tracing::warn!("cannot sample the metrics of queue {name}: {error}");
-                        failures += 1;
-                    }
-                    Err(error) => return Err(error),
+    pub fn visit_tenants(
+        &mut self,
+        log_groups: &[LogGroup],
+        opened: &[(TenantId, &str)],
+        mut visit: impl FnMut(TenantId, TenantSample),
+    ) -> QueryResult<()> {
+        let tenants = self.tenants(log_groups)?;
+        let mut room = Room::new(tenants.len(), self.queues_max);
+        for tenant in tenants {
+            let opened = opened.iter().filter(|id| id.0 == tenant).map(|id| id.1);
+            let mut selection = room.selection(opened.clone());
+            match self.sample_together(tenant, &mut selection) {
+                Err(error) if is_data_error(&error) => {
+                    selection = room.selection(opened);
+                    self.sample_separately(tenant, &mut selection)?;
                 }
+                result => result?,
             }
-            sample.queues.push((name, Backlog { is_missing: true, ..Backlog::default() }));
+            let sample = selection.finish();
+            room.take(&sample);
+            visit(tenant, sample);
         }
-        sample.rank_groups();
-        Ok(sample)
+        Ok(())
     }
 
-    /// Samples the queue with this name, or all of them.
-    fn sample_queues(&mut self, tenant: TenantId, name: Option<&str>) -> QueryResult<TenantSample> {
-        let mut sample = TenantSample::default();
+    fn sample_together(&mut self, tenant: TenantId, selection: &mut Selection) -> QueryResult<()> {
+        self.visit_groups(tenant, None, |groups| selection.add_groups(groups))?;
         let mut after = Some(String::new());
         while after.is_some() {
-            let selector = QueueSelector {
-                name,
-                after: after.as_deref(),
-                limit: Some(PAGE_QUEUES as i64),
-                with_time_lag: true,
-                ..QueueSelector::default()
-            };
-            let page = self.worker.execute(tenant, |context| selector.load(context))?;
-            let new_dead_letters = self.new_dead_letters(tenant, &page)?;
-            after = page.get(PAGE_QUEUES - 1).map(|last| last.name.clone());
-            for queue in page {
-                let backlog = Backlog {
-                    depth: queue.messages.total as u64,
-                    lag: queue.messages.pending as u64,
-                    oldest_age: duration(queue.totals.time_lag_us.max),
-                    delay_s: queue.options.delay_s.max(queue.options.window_s),
-                    dead_letters: queue.messages.dead_letter as u64,
-                    new_dead_letters: new_dead_letters.get(&queue.id).copied().unwrap_or(0),
-                    max_size: Some(queue.options.max_size).filter(|&limit| limit > 0),
-                    drops_oldest: queue.options.overflow_size().is_some(),
-                    has_leases: queue.totals.leases > 0,
-                    sample_age_s: queue.sampling.map_or(0, |sampling| sampling.stats_age),
-                    is_missing: queue.sampling.is_some_and(|sampling| {
-                        sampling.partial || sampling.stats_age >= SAMPLE_AGE_MAX_S
-                    }),
-                };
-                sample.queues.push((queue.name, backlog));
+            let selector = QueueSelector { after: after.as_deref(), ..QueueSelector::default() };
+            let page = self.load_queues(tenant, selector)?;
+            after = page.get(PAGE_QUEUES - 1).map(|(name, _)| name.clone());
+            self.add_queues(tenant, page, selection);
+        }
+        Ok(())
+    }
+
+    fn sample_separately(
+        &mut self,
+        tenant: TenantId,
+        selection: &mut Selection,
+    ) -> QueryResult<()> {
+        let mut failures = 0;
+        let mut after = Some(String::new());
+        while let Some(last_name) = after {
+            let names = self.queue_names(tenant, &last_name)?;
+            after = names.get(PAGE_QUEUES - 1).cloned();
+            for name in names {
+                if failures < FAILURES_MAX {
+                    match self.sample_queue(tenant, &name, selection) {
+                        Ok(()) => continue,
+                        Err(error) if is_data_error(&error) => {
+                            tracing::warn!("cannot sample the metrics of queue {name}: {error}");
+                            failures += 1;
+                        }
+                        Err(error) => return Err(error),
+                    }
+                }
+                selection.add_queue(
+                    &name,
+                    Backlog { is_missing: true, ..Backlog::default() },
+                    None,
+                );
             }
         }
+        Ok(())
+    }
+
+    /// Adds nothing if it fails.
+    fn sample_queue(
+        &mut self,
+        tenant: TenantId,
+        name: &str,
+        selection: &mut Selection,
+    ) -> QueryResult<()> {
+        let selector = QueueSelector { name: Some(name), ..QueueSelector::default() };
+        let queues = self.load_queues(tenant, selector)?;
+        let mut groups = Vec::new();
+        self.visit_groups(tenant, Some(name), |page| groups.extend(page))?;
+        selection.add_groups(groups);
+        self.add_queues(tenant, queues, selection);
+        Ok(())
+    }
+
+    fn add_queues(&self, tenant: TenantId, queues: Vec<(String, Backlog)>, to: &mut Selection) {
+        let meter = &self.engines[self.log_groups.of(tenant)].queue_meter;
+        for (name, backlog) in queues {
+            let queue = QueueName { tenant, name: name.into() };
+            let messages = meter.traffic(&queue).map(|it| it.pushed + it.popped + it.rejected);
+            to.add_queue(&queue.name, backlog, messages);
+        }
+    }
+
+    fn queue_names(&mut self, tenant: TenantId, after: &str) -> QueryResult<Vec<String>> {
+        let sql = "SELECT name FROM queen.durable_queue WHERE tenant = $1 AND name > $2 \
+            ORDER BY name LIMIT $3";
+        let rows = self.worker.execute(tenant, |context| {
+            context.query_statistics(sql, &[&context.tenant_uuid(), &after, &(PAGE_QUEUES as i64)])
+        })?;
+        rows.iter().map(|row| Ok(row.try_get("name")?)).collect()
+    }
+
+    /// Loads the first page of the selected queues.
+    fn load_queues(
+        &mut self,
+        tenant: TenantId,
+        selector: QueueSelector<'_>,
+    ) -> QueryResult<Vec<(String, Backlog)>> {
+        let selector =
+            QueueSelector { limit: Some(PAGE_QUEUES as i64), with_time_lag: true, ..selector };
+        let page = self.worker.execute(tenant, |context| selector.load(context))?;
+        let new_dead_letters = self.new_dead_letters(tenant, &page)?;
+        let with_backlog = |queue: QueueStats| {
+            let backlog =
+                Backlog::of(&queue, new_dead_letters.get(&queue.id).copied().unwrap_or(0));
+            (queue.name, backlog)
+        };
+        Ok(page.into_iter().map(with_backlog).collect())
+    }
+
+    /// Visits the troubled groups of the queue with this name, or of all queues, a page at a time.
+    fn visit_groups(
+        &mut self,
+        tenant: TenantId,
+        name: Option<&str>,
+        mut visit: impl FnMut(Vec<TroubledGroup>),
+    ) -> QueryResult<()> {
         let mut after = Some((String::new(), String::new()));
         while let Some((queue, group)) = after {
             let selector = GroupSelector {
@@ -267,17 +346,18 @@ impl DatabaseSampler {
                 limit: PAGE_GROUPS as i64,
                 ..GroupSelector::default()
             };
+            let mut troubled = Vec::new();
             let page = self.worker.execute(tenant, |context| {
                 let page = selector.load(context)?;
                 for group in &page {
-                    sample.groups.extend(TroubledGroup::load(context, group)?);
+                    troubled.extend(TroubledGroup::load(context, group)?);
                 }
                 Ok(page)
             })?;
-            sample.rank_groups();
+            visit(troubled);
             after = page.get(PAGE_GROUPS - 1).map(|last| (last.queue.clone(), last.name.clone()));
         }
-        Ok(sample)
+        Ok(())
     }
 
     /// Visits the queues whose timers are more than a second late, with the longest delay of each,
@@ -296,13 +376,20 @@ impl DatabaseSampler {
         Ok(())
     }
 
-    /// The tenants of a log group that have queues.
-    pub fn tenants(&mut self, log_group: LogGroup) -> QueryResult<Vec<TenantId>> {
-        let sql =
-            "SELECT DISTINCT tenant FROM queen.durable_queue WHERE log_group = queen.log_group()";
-        let any_tenant = self.log_groups.any_tenant(log_group);
-        let rows = self.worker.execute(any_tenant, |context| context.query_cached(sql, &[]))?;
-        rows.iter().map(tenant_of).collect()
+    /// The tenants that have queues, those with the fewest first.
+    fn tenants(&mut self, log_groups: &[LogGroup]) -> QueryResult<Vec<TenantId>> {
+        let sql = "SELECT tenant, count(*) AS queues FROM queen.durable_queue \
+            WHERE log_group = queen.log_group() GROUP BY tenant";
+        let mut tenants = Vec::<(i64, TenantId)>::new();
+        for &log_group in log_groups {
+            let any_tenant = self.log_groups.any_tenant(log_group);
+            let rows = self.worker.execute(any_tenant, |context| context.query_cached(sql, &[]))?;
+            for row in rows.iter() {
+                tenants.push((row.try_get("queues")?, tenant_of(row)?));
+            }
+        }
+        tenants.sort_unstable();
+        Ok(tenants.into_iter().map(|(_, tenant)| tenant).collect())
     }
 
     /// The number of new dead letters, by queue id.

@@ -39,6 +39,19 @@ pub(super) struct MessageCounts {
 }
 
 impl MessageCounts {
+    pub(super) fn new(totals: &QueueTotals, dead_letter: i64) -> MessageCounts {
+        MessageCounts {
+            total: totals.stored,
+            pending: totals.pending.sum,
+            processing: totals.processing,
+            // A sample reads a group's lag after the totals, so it can include newer messages.
+            completed: (totals.stored - totals.pending.sum - totals.purged).max(0),
+            purged: totals.purged,
+            dead_letter,
+            failed: totals.failed,
+        }
+    }
+
     pub(super) fn from_row(row: &Row) -> QueryResult<MessageCounts> {
         let total = row.try_get("stored")?;
         let pending = row.try_get("pending")?;
@@ -69,8 +82,6 @@ pub(super) struct QueueStats {
     pub(super) task: String,
     pub(super) options: QueueOptions,
     pub(super) created_us: i64,
-    /// The database time at which the statistics were computed.
-    pub(super) computed_us: i64,
     pub(super) totals: QueueTotals,
     pub(super) messages: MessageCounts,
     pub(super) expired: ExpiredCounts,
@@ -80,12 +91,22 @@ pub(super) struct QueueStats {
     pub(super) sampling: Option<Sampling>,
 }
 
+/// The namespaces or tasks from `first` to `last`.
+#[derive(Clone, Copy)]
+pub(super) struct LabelRange<'a> {
+    /// `namespace` or `task`.
+    pub(super) column: &'static str,
+    pub(super) first: &'a str,
+    pub(super) last: &'a str,
+}
+
 /// Selects queues of the requesting tenant. The default selects all of them.
 #[derive(Clone, Copy, Default)]
 pub(super) struct QueueSelector<'a> {
     pub(super) name: Option<&'a str>,
     pub(super) namespace: Option<&'a str>,
     pub(super) task: Option<&'a str>,
+    pub(super) labels: Option<LabelRange<'a>>,
     /// Counts messages for this group instead of each partition's slowest group.
     pub(super) group: Option<&'a str>,
     pub(super) prefix: Option<&'a str>,
@@ -96,6 +117,9 @@ pub(super) struct QueueSelector<'a> {
     pub(super) offset: i64,
     /// Computes [`QueueTotals::time_lag_us`], which costs an index lookup per lagging partition.
     pub(super) with_time_lag: bool,
+    /// Whether the figures accompany a later page of partitions. Such pages share them for a few
+    /// seconds, since each would otherwise visit all partitions.
+    pub(super) is_for_later_page: bool,
 }
 
 impl QueueSelector<'_> {
@@ -114,7 +138,17 @@ impl QueueSelector<'_> {
         context: &mut QueryContext<'_>,
         partition_ids: Option<&[i64]>,
     ) -> QueryResult<Arc<[Row]>> {
-        let sql = include_str!("sql/queue_stats.sql");
+        self.query(context, include_str!("sql/queue_stats.sql"), partition_ids, &[])
+    }
+
+    /// Runs a statement that has the parameters of `queue_stats.sql`, followed by `more_params`.
+    pub(super) fn query(
+        &self,
+        context: &mut QueryContext<'_>,
+        sql: &'static str,
+        partition_ids: Option<&[i64]>,
+        more_params: Params<'_>,
+    ) -> QueryResult<Arc<[Row]>> {
         let params: Params<'_> = &[
             &context.tenant_uuid(),
             &self.name,
@@ -131,9 +165,14 @@ impl QueueSelector<'_> {
             &ROWS_MAX,
             &partition_ids,
             &context.exact_cost_max(),
+            &self.labels.map(|labels| labels.column),
+            &self.labels.map(|labels| labels.first),
+            &self.labels.map(|labels| labels.last),
         ];
+        let params = &[params, more_params].concat();
         match partition_ids {
             Some(_) => context.query_statistics(sql, params).map(Arc::from),
+            None if self.is_for_later_page => context.query_shared(sql, params),
             None => context.query_cached(sql, params),
         }
     }
@@ -180,18 +219,8 @@ impl QueueStats {
             task: row.try_get("task")?,
             options: queue_options(row)?,
             created_us: row.try_get("created_us")?,
-            computed_us: row.try_get("now_us")?,
             totals,
-            messages: MessageCounts {
-                total: totals.stored,
-                pending: totals.pending.sum,
-                processing: totals.processing,
-                // A sample reads a group's lag after the totals, so it can include newer messages.
-                completed: (totals.stored - totals.pending.sum - totals.purged).max(0),
-                purged: totals.purged,
-                dead_letter: row.try_get("dead_letters")?,
-                failed: totals.failed,
-            },
+            messages: MessageCounts::new(&totals, row.try_get("dead_letters")?),
             expired: expired_counts_of(row)?,
             waiting: context.waiting_pops(name),
             last_error: context.engine().1.queue_meter.last_error(&context.queue_name(name), id),

@@ -227,7 +227,7 @@ mod tests {
         let handle = EngineHandle::new(
             vec![sender],
             crossbeam_channel::bounded(0).0,
-            Arc::new(Status::starting(queen_types::LogGroups(1))),
+            Arc::new(Status::starting(queen_types::LogGroups(1), 0)),
         );
         let mut endpoints = mesh(2, 4, 4);
         let engine = endpoints.pop().unwrap();

@@ -102,6 +102,11 @@ export const QueueList = ({ section, search }) =>
   html`<${ActivityList} id=${section} search=${search} field="queues" table=${queueTable(section)}
     load=${(query) => loadQueues({ class: section, ...query })} empty=${NO_QUEUES} />`;
 
+const Capped = ({ search }) => html`<p class="muted">
+  Statistics are capped, so quiet queues with small backlogs are not listed.
+  ${search ? html` <a href=${url`#/durable/${search}`}>Open the queue ${search}</a>` : " Enter the full name of one to open it."}
+</p>`;
+
 /** Sorts and pages the array `field` of `load`'s result. `table` has the columns of an `ActivityTable`. */
 export function ActivityList({ id, search, load, field, table, empty }) {
   // The order is kept for the return from a row's page.
@@ -124,6 +129,7 @@ export function ActivityList({ id, search, load, field, table, empty }) {
   return html`<div class="stack">
     <${Unreachable} brokers=${unreachable} />
     ${total || inboxes?.count ? html`<${ActivityTable} ...${{ ...table, rows, inboxes, sort, onSort }} />` : html`<p class="card empty">${search ? "No matching names." : empty}</p>`}
+    ${id === "durable" && data.capped && html`<${Capped} search=${search} />`}
     <div class="toolbar end">
       <span class="muted">
         ${rows.length > 0 && `${offset + 1}–${(offset + rows.length).toLocaleString()} of ${total.toLocaleString()}. `}

@@ -38,6 +38,7 @@ const PROBLEMS = {
   lagging_group: { label: "Lagging group", page: groupPage, list: () => "#/groups" },
   dead_letters: { label: "Dead letters", page: (item) => `${queuePage(item)}/Dead%20letters`, list: () => "#/dlq" },
   no_consumers: { label: "No consumers", page: queuePage, list: queueList },
+  capped_statistics: { label: "Capped statistics", page: () => "#/durable" },
 };
 
 function Problem({ item }) {

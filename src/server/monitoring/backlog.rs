@@ -7,15 +7,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::demand::QueueId;
 use super::{Monitor, Sources};
 use crate::Status;
 use queen_durable::query::QueryResult;
 use queen_durable::stats::sampler::{
-    Backlog, DatabaseSampler, GroupState, TenantSample, TroubledGroup,
+    Backlog, DatabaseSampler, Omitted, StuckGroups, TenantSample, TroubledGroup,
 };
 use queen_metrics::{QueueTraffic, unix_now_us};
-use queen_types::TenantId;
 use queen_types::limits::QUEUE_SERIES_MAX;
+use queen_types::{LogGroup, QueueClass, TenantId};
 
 pub(super) const INTERVAL_MIN: Duration = Duration::from_secs(1);
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(120);
@@ -50,8 +51,11 @@ pub(super) struct StorageSample {
 /// What the database shows of one tenant, by queue.
 #[derive(Debug, Default)]
 pub(super) struct DurableTenant {
-    pub(super) queues: BTreeMap<Arc<str>, Backlog>,
-    pub(super) groups: BTreeMap<String, Vec<TroubledGroup>>,
+    /// Sorted by name.
+    pub(super) queues: Vec<(Arc<str>, Backlog)>,
+    /// Sorted by queue.
+    pub(super) groups: Vec<TroubledGroup>,
+    pub(super) omitted: Omitted,
     /// The delay of the earliest due timer.
     pub(super) late_timers: Vec<(String, Duration)>,
 }
@@ -60,28 +64,28 @@ impl StorageSample {
     /// See [`Sample::missing`].
     pub(super) fn missing(&self) -> u64 {
         let Some(tenants) = &self.tenants else { return 1 };
-        let queues = tenants.values().flat_map(|tenant| tenant.queues.values());
-        queues.filter(|backlog| backlog.is_missing).count() as u64
+        let queues = tenants.values().flat_map(|tenant| &tenant.queues);
+        let omitted: u64 = tenants.values().map(|tenant| tenant.omitted.missing).sum();
+        omitted + queues.filter(|(_, backlog)| backlog.is_missing).count() as u64
+    }
+}
+
+impl From<TenantSample> for DurableTenant {
+    fn from(TenantSample { queues, mut groups, omitted }: TenantSample) -> DurableTenant {
+        groups.sort_by(|left, right| left.queue.cmp(&right.queue));
+        DurableTenant { queues, groups, omitted, late_timers: Vec::new() }
     }
 }
 
 impl DurableTenant {
     pub(super) fn groups_of(&self, queue: &str) -> &[TroubledGroup] {
-        self.groups.get(queue).map_or(&[], Vec::as_slice)
+        let rest = &self.groups[self.groups.partition_point(|group| *group.queue < *queue)..];
+        &rest[..rest.partition_point(|group| group.queue == queue)]
     }
 
     pub(super) fn stuck_groups(&self, queue: &str) -> StuckGroups {
-        let stuck = self.groups_of(queue).iter().filter(|group| group.state == GroupState::Stuck);
-        let critical = stuck.clone().filter(|group| group.is_critical).count() as u64;
-        StuckGroups { all: stuck.count() as u64, critical }
+        StuckGroups::among(self.groups_of(queue))
     }
-}
-
-/// The numbers of groups in the state `Stuck`.
-#[derive(Clone, Copy, Debug, Default, derive_more::AddAssign)]
-pub(super) struct StuckGroups {
-    pub(super) all: u64,
-    pub(super) critical: u64,
 }
 
 /// The file system that holds one of [`Sources::directories`].
@@ -119,11 +123,7 @@ pub(super) struct QueueSeries {
 
 impl QueueSeries {
     fn combine(&mut self, queue: &QueueSeries, increase: QueueTraffic) {
-        self.backlog.depth += queue.backlog.depth;
-        self.backlog.lag += queue.backlog.lag;
-        self.backlog.dead_letters += queue.backlog.dead_letters;
-        self.backlog.oldest_age = self.backlog.oldest_age.max(queue.backlog.oldest_age);
-        self.backlog.sample_age_s = self.backlog.sample_age_s.max(queue.backlog.sample_age_s);
+        self.backlog.add(&queue.backlog);
         self.traffic += increase;
         self.fill = self.fill.into_iter().chain(queue.fill).reduce(f64::max);
         self.stuck_groups += queue.stuck_groups;
@@ -189,6 +189,12 @@ impl TopQueues {
         }
     }
 
+    /// Adds the values of queues that were not sampled individually.
+    pub(super) fn add_unnamed(&mut self, queues: &QueueSeries, increase: QueueTraffic) {
+        self.total.combine(queues, increase);
+        self.others.combine(queues, increase);
+    }
+
     pub(super) fn named(&self) -> impl Iterator<Item = (&TenantId, &String, &QueueSeries)> {
         self.named.iter().map(|((_, tenant, name), (queue, _))| (tenant, name, queue))
     }
@@ -213,9 +219,10 @@ pub(super) fn run(monitor: &Monitor, sources: &Sources) {
         }
         let directories = sources.directories.iter();
         sample.disks.extend(directories.filter_map(|(name, path)| DiskSpace::read(name, path)));
+        let opened = monitor.demand.opened();
         let started = Instant::now();
         if let Some(database) = database.as_mut().filter(|_| sample.oldest_transaction.is_some())
-            && let Err(error) = sample_durable(database, &sources.status, &mut sample)
+            && let Err(error) = sample_durable(database, &sources.status, &opened, &mut sample)
         {
             tracing::warn!("cannot sample the queue metrics: {error}");
         }
@@ -235,22 +242,20 @@ pub(super) fn run_large_queues(_: &Monitor, sources: &Sources) {
 fn sample_durable(
     database: &mut DatabaseSampler,
     status: &Status,
+    opened: &[QueueId],
     sample: &mut StorageSample,
 ) -> QueryResult<()> {
     sample.database_bytes = database.size_bytes().ok();
     let mut tenants = HashMap::<TenantId, DurableTenant>::new();
-    for log_group in
-        status.log_groups().all().filter(|&group| status.engines[group].term().is_some())
-    {
+    let is_led = |&group: &LogGroup| status.engines[group].term().is_some();
+    let log_groups = Vec::from_iter(status.log_groups().all().filter(is_led));
+    let opened = opened.iter().filter(|(_, class, _)| *class == QueueClass::Durable);
+    let opened = Vec::from_iter(opened.map(|(tenant, _, name)| (*tenant, name.as_str())));
+    database.visit_tenants(&log_groups, &opened, |tenant, durable| {
+        tenants.insert(tenant, durable.into());
+    })?;
+    for log_group in log_groups {
         sample.timer_lag = sample.timer_lag.max(Some(database.timer_lag(log_group)?));
-        for tenant in database.tenants(log_group)? {
-            let TenantSample { queues, groups } = database.sample_tenant(tenant)?;
-            let durable = tenants.entry(tenant).or_default();
-            durable.queues.extend(queues.into_iter().map(|(name, backlog)| (name.into(), backlog)));
-            for group in groups {
-                durable.groups.entry(group.queue.clone()).or_default().push(group);
-            }
-        }
         database.visit_late_timers(log_group, |tenant, queue, delay| {
             tenants.entry(tenant).or_default().late_timers.push((queue.to_owned(), delay));
         })?;

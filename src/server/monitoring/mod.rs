@@ -45,6 +45,8 @@ pub(crate) struct Sources {
     pub(crate) directories: Vec<(&'static str, PathBuf)>,
     /// `QUEEN_STALL_MS`.
     pub(crate) stall: Duration,
+    /// Follows from `QUEEN_MEMORY_BYTES`.
+    pub(crate) monitored_queues_max: usize,
 }
 
 /// The sampled values, shared by all cores.

@@ -1,8 +1,6 @@
 //! The cost of listing many dead letters.
 
-use std::process::Command;
-
-use super::wait_for_counters;
+use super::{run_command, wait_for_counters};
 use crate::tenant::*;
 
 /// Stores `count` dead letters with the ids from 1. The first half alternates among 20 queues, and
@@ -33,9 +31,8 @@ fn id_of(dead_letter: &Value) -> usize {
 fn listing_reads_each_dead_letter_a_few_times() {
     const COUNT: usize = 20_000;
     let (fixture, tenant) = with_dead_letters(COUNT);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_queen"));
-    command.args(["dlq", "list", "--json", "--url", &fixture.broker.url(), "--tenant", &tenant.id]);
-    let output = String::from_utf8(command.output().unwrap().stdout).unwrap();
+    let output = run_command(&fixture, &tenant, &["dlq", "list", "--json"]);
+    let output = String::from_utf8(output.stdout).unwrap();
     let ids = output.lines().map(|line| id_of(&serde_json::from_str(line).unwrap()));
     assert!(ids.eq((1..=COUNT).rev()));
 

@@ -6,13 +6,26 @@ mod dead_letters;
 mod engine;
 mod ephemeral;
 mod groups;
+mod many_queues;
+mod paging;
 mod partitions;
 mod queries;
 mod sessions;
 mod state;
 mod total;
 
-use crate::tenant::{Fixture, WAIT_TIMEOUT, eventually_within};
+use std::process::{Command, Output};
+
+use crate::tenant::{Fixture, Tenant, WAIT_TIMEOUT, eventually_within};
+
+/// Runs a command of the command line, which must succeed.
+fn run_command(fixture: &Fixture, tenant: &Tenant, arguments: &[&str]) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_queen"));
+    command.args(arguments).args(["--url", &fixture.broker.url(), "--tenant", &tenant.id]);
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    output
+}
 
 /// Kills the broker, because a backend reports its counters when it exits. Returns a connection from
 /// which to read them.

@@ -184,7 +184,7 @@ fn statements_report_their_row_limit() {
     };
     for (limits, expected) in [("3, 1", false), ("2, 1", true), ("3, 0", true)] {
         assert_eq!(
-            is_over_limit("queues", 10, &format!("{limits}, NULL, NULL")),
+            is_over_limit("queues", 10, &format!("{limits}, NULL, NULL, NULL, NULL, NULL")),
             expected,
             "{limits}"
         );

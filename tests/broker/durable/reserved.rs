@@ -291,11 +291,11 @@ fn statistics_of_a_queue_without_replays_search_for_reservations_once() {
             "stats/sql/group_stats.sql",
             "'{}', 9, 0, NULL, NULL, NULL, '', '', NULL, NULL, NULL"
         ),
-        statement!("groups/sql/list_cursors.sql", "'{}', 'g', 999, 0, NULL"),
+        statement!("groups/sql/list_cursors.sql", "'{}', 'g', 999, 0, NULL, '', NULL"),
         statement!("groups/sql/list_lagging.sql", "'{}', 0, 9, 0, NULL, NULL"),
         statement!(
             "stats/sql/queue_stats.sql",
-            "'{}', NULL, NULL, NULL, NULL, NULL, 9, 0, true, NULL, NULL, 999, 999, NULL, NULL"
+            "'{}', NULL, NULL, NULL, NULL, NULL, 9, 0, true, NULL, NULL, 999, 999, NULL, NULL, NULL, NULL, NULL"
         ),
     ];
     let count = include_str!("../../../src/durable/storage/sql/load/backlog_count.sql");

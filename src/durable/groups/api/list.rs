@@ -85,6 +85,7 @@ impl<'a> GroupSummary<'a> {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 struct GroupParams {
     queue: Param,
     /// Text in the name of the group or of its queue, in either ASCII case.
@@ -92,6 +93,11 @@ struct GroupParams {
     /// `name` (the default) sorts by queue and group. `state` puts the worst of the first 10,000
     /// groups first.
     sort: Param,
+    /// The `queueName` of the previous page's last row. Unlike `offset`, it does not slow down later
+    /// pages. It needs `afterGroup`, and the order by name.
+    after_queue: Param,
+    /// The `name` of that row.
+    after_group: Param,
 }
 
 /// `GET /api/v1/consumer-groups`: an array with one entry per group and queue.
@@ -105,14 +111,25 @@ pub fn groups(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         Some("state") => true,
         Some(_) => return Err(ApiError::bad_request("sort must be name or state")),
     };
+    let after_queue = params.after_queue.name("afterQueue")?;
+    let after = match (after_queue, params.after_group.name("afterGroup")?) {
+        (None, None) => Default::default(),
+        (Some(queue), Some(group)) if !is_by_state => (queue, group),
+        _ => {
+            let text =
+                "afterQueue and afterGroup need each other, and cannot be combined with sort=state";
+            return Err(ApiError::bad_request(text));
+        }
+    };
     Ok(query::boxed(move |context| {
         let selector = GroupSelector {
+            after: (&after.0, &after.1),
             queue: queue.as_deref(),
             patterns: patterns.as_deref(),
             search: search.as_deref(),
             limit: page.limit,
             offset: page.offset,
-            ..GroupSelector::default()
+            group: None,
         };
         let groups = if is_by_state {
             load_worst_first(selector, context)?
@@ -218,16 +235,38 @@ struct CursorView<'a> {
     lease_active: bool,
 }
 
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct CursorParams {
+    /// The last queue of the previous page. Unlike `offset`, it does not slow down later pages.
+    after_queue: Param,
+    /// The last partition of that queue on that page, if it has any.
+    after_partition: Param,
+}
+
 /// `GET /api/v1/consumer-groups/{group}`: the group's cursors, in an object keyed by queue name. An
 /// unknown group yields `{}`.
 pub fn cursors(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let group = parse_name("consumerGroup", &request.param("group")?)?;
-    let page = request.query::<OffsetQuery>()?.resolve(READ_GROUPS_MAX)?;
+    let (page, params) = Pagination::with_filter::<CursorParams>(request, READ_GROUPS_MAX)?;
+    let after_queue = params.after_queue.name("afterQueue")?.unwrap_or_default();
+    let after_partition = params.after_partition.name("afterPartition")?;
+    if after_queue.is_empty() && after_partition.is_some() {
+        return Err(ApiError::bad_request("afterPartition needs afterQueue"));
+    }
     let patterns = NameFilter::statistics(request, Class::Durable).patterns();
     Ok(query::boxed(move |context| {
         let rows = context.query(
             include_str!("../sql/list_cursors.sql"),
-            &[&context.tenant_uuid(), &group, &page.limit, &page.offset, &patterns],
+            &[
+                &context.tenant_uuid(),
+                &group,
+                &page.limit,
+                &page.offset,
+                &patterns,
+                &after_queue,
+                &after_partition,
+            ],
         )?;
         let mut queues: BTreeMap<&str, QueueCursors<'_>> = BTreeMap::new();
         for row in &rows {
@@ -279,6 +318,7 @@ pub const LAGGING: Doc = Doc::new(Tag::Groups, "List lagging cursors")
          for at most 15 s; of a large queue, only the 1,000 that were furthest behind in its sample.",
     );
 pub const CURSORS: Doc = Doc::new(Tag::Groups, "List the cursors of a group")
+    .query::<CursorParams>()
     .query::<OffsetQuery>()
     .returns::<BTreeMap<&str, QueueCursors<'_>>>()
     .bounds("Returns at most 10,000 cursors. In each queue, visits up to 20,000 of them, or its partitions up to the page, for at most 15 s.");

@@ -17,7 +17,7 @@ WITH clock AS MATERIALIZED (
     AND queue.tenant = $1::uuid AND ($5::text[] IS NULL OR queue.name LIKE ANY ($5::text[]))
 ), queues AS MATERIALIZED (
   SELECT queue.id, names.queue AS name, translate($6::text::jsonb ->> queue.id::text, '[]', '{}')::bigint[] AS only_ids,
-         queen.has_reservations(queue.id)
+         EXISTS (SELECT FROM queen.durable_reservation WHERE queue_id = queue.id OFFSET 0) AS has_reservations
   FROM (SELECT DISTINCT grp.queue FROM grp) AS names
   CROSS JOIN LATERAL (
     SELECT stored.id FROM queen.durable_queue AS stored

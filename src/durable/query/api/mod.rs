@@ -104,7 +104,7 @@ pub(crate) struct PageQuery {
     after: Param,
 }
 
-/// For listings that are not sorted by one name, and therefore have no `after`.
+/// For listings that are not sorted by one name.
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct OffsetQuery {
     /// The page size.
@@ -160,7 +160,7 @@ impl Page {
         let truncated = rows.len() > self.limit as usize;
         rows.truncate(self.limit as usize);
         let last = rows.last().filter(|_| truncated)?;
-        Some(NextPage { truncated, next_after: name(last).to_owned() })
+        Some(NextPage::after(name(last)))
     }
 }
 
@@ -170,6 +170,12 @@ impl Page {
 pub(crate) struct NextPage {
     truncated: bool,
     next_after: String,
+}
+
+impl NextPage {
+    pub(crate) fn after(name: &str) -> NextPage {
+        NextPage { truncated: true, next_after: name.to_owned() }
+    }
 }
 
 /// The effective `limit` and `offset`, echoed in a response.

@@ -2,80 +2,23 @@
 //!
 //! Time series come from the memory of the leader, and count the messages that it has committed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::seconds;
-use crate::query::api::{NameFilter, Page, PageQuery};
-use crate::query::totals::Lag;
+use crate::query::api::{NameFilter, NextPage, Page, PageQuery};
 use crate::query::{self, Query, QueryContext, QueryResult};
-use crate::stats::store::{MessageCounts, QueueSelector, QueueStats};
+use crate::stats::store::{LabelRange, MessageCounts, QueueSelector};
+use crate::stats::sums::{Grouping, LagSpread, QueueSums, visit_sums};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::series::{Point, SeriesHeader, SeriesParams, parse_window};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
 use queen_auth::{Action, Class};
 use queen_metrics::{Interval, MessageRates, Window, unix_now_us};
-
-/// Queues per statement. Their rows are several times as large as their [`QueueFigures`].
-const PAGE_QUEUES: usize = 5_000;
-
-/// The part of [`QueueStats`] that is kept for every queue of the tenant.
-struct QueueFigures {
-    name: String,
-    namespace: String,
-    task: String,
-    computed_us: i64,
-    partitions: i64,
-    partitions_pending: i64,
-    leases: i64,
-    messages: MessageCounts,
-    time_lag_us: Lag,
-    offset_lag: Lag,
-    is_partial: bool,
-}
-
-impl From<QueueStats> for QueueFigures {
-    fn from(stats: QueueStats) -> QueueFigures {
-        QueueFigures {
-            name: stats.name,
-            namespace: stats.namespace,
-            task: stats.task,
-            computed_us: stats.computed_us,
-            partitions: stats.totals.partitions,
-            partitions_pending: stats.totals.partitions_pending,
-            leases: stats.totals.leases,
-            messages: stats.messages,
-            time_lag_us: stats.totals.time_lag_us,
-            offset_lag: stats.totals.pending,
-            is_partial: stats.sampling.is_some_and(|sampling| sampling.partial),
-        }
-    }
-}
-
-/// Loads every queue that `selector` selects, a page at a time.
-fn load_all(
-    context: &mut QueryContext<'_>,
-    selector: QueueSelector<'_>,
-) -> QueryResult<Vec<QueueFigures>> {
-    let mut queues: Vec<QueueFigures> = Vec::new();
-    loop {
-        let after = queues.last().map(|queue| queue.name.as_str());
-        let page = QueueSelector { after, limit: Some(PAGE_QUEUES as i64), ..selector };
-        let page = page.load(context)?;
-        let is_last = page.len() < PAGE_QUEUES;
-        for queue in page {
-            let name_bytes = queue.name.len() + queue.namespace.len() + queue.task.len();
-            context.reserve(size_of::<QueueFigures>() + name_bytes)?;
-            queues.push(queue.into());
-        }
-        if is_last {
-            return Ok(queues);
-        }
-    }
-}
 
 /// Message rates are counted per tenant, so a scope cannot filter them.
 fn permit_rates(request: &Request<'_>) -> Result<(), ApiError> {
@@ -85,7 +28,7 @@ fn permit_rates(request: &Request<'_>) -> Result<(), ApiError> {
 /// Totals over a set of queues.
 #[derive(Clone, Copy, Default, Serialize, JsonSchema)]
 struct Totals {
-    queues: usize,
+    queues: i64,
     partitions: i64,
     messages: MessageCounts,
     /// Present while the partitions of a large queue are counted for the first time.
@@ -96,60 +39,26 @@ struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, queue: &QueueFigures) {
-        self.queues += 1;
-        self.partial |= queue.is_partial;
-        self.partitions += queue.partitions;
-        self.messages += queue.messages;
-        self.leases += queue.leases;
+    fn add(&mut self, sums: &QueueSums) {
+        self.queues += sums.queues;
+        self.partial |= sums.is_partial;
+        self.partitions += sums.partitions;
+        self.messages += sums.messages;
+        self.leases += sums.leases;
     }
 }
 
-struct TenantStats {
-    queues: Vec<QueueFigures>,
-    totals: Totals,
-    computed_us: i64,
+#[derive(Clone, Copy, Serialize, JsonSchema)]
+struct LabelCounts {
+    namespaces: i64,
+    tasks: i64,
 }
 
-impl TenantStats {
-    fn load(context: &mut QueryContext<'_>) -> QueryResult<TenantStats> {
-        let selector = QueueSelector { with_time_lag: true, ..QueueSelector::default() };
-        let queues = load_all(context, selector)?;
-        let mut totals = Totals::default();
-        queues.iter().for_each(|queue| totals.add(queue));
-        let computed_us = match queues.first() {
-            Some(queue) => queue.computed_us,
-            None => context.now_us()?,
-        };
-        Ok(TenantStats { queues, totals, computed_us })
-    }
-
-    /// Counts the distinct non-empty values of a queue attribute.
-    fn count_distinct(&self, attribute: fn(&QueueFigures) -> &str) -> usize {
-        let values = self.queues.iter().map(attribute);
-        BTreeSet::from_iter(values.filter(|value| !value.is_empty())).len()
-    }
-
-    /// Combines the lag of all queues. `convert` maps a stored value to the response's unit.
-    fn lag_distribution(
-        &self,
-        lag: fn(&QueueFigures) -> Lag,
-        convert: fn(i64) -> f64,
-    ) -> Distribution {
-        let lagging = || self.queues.iter().filter(|queue| queue.partitions_pending > 0);
-        let partitions: i64 = lagging().map(|queue| queue.partitions_pending).sum();
-        let sum: f64 = lagging().map(|queue| convert(lag(queue).sum)).sum();
-        let mut averages: Vec<f64> = lagging()
-            .map(|queue| convert(lag(queue).sum) / queue.partitions_pending as f64)
-            .collect();
-        averages.sort_by(f64::total_cmp);
-        let round = |value: f64| (value * 1_000.0).round() / 1_000.0;
-        Distribution {
-            avg: round(sum / partitions.max(1) as f64),
-            median: round(averages.get(averages.len() / 2).copied().unwrap_or(0.0)),
-            min: convert(lagging().map(|queue| lag(queue).min).min().unwrap_or(0)),
-            max: convert(lagging().map(|queue| lag(queue).max).max().unwrap_or(0)),
-        }
+impl LabelCounts {
+    fn load(context: &mut QueryContext<'_>) -> QueryResult<LabelCounts> {
+        let sql = include_str!("../sql/count_labels.sql");
+        let row = &context.query_cached(sql, &[&context.tenant_uuid()])?[0];
+        Ok(LabelCounts { namespaces: row.try_get("namespaces")?, tasks: row.try_get("tasks")? })
     }
 }
 
@@ -158,8 +67,8 @@ impl TenantStats {
 struct Overview {
     #[serde(flatten)]
     totals: Totals,
-    namespaces: usize,
-    tasks: usize,
+    #[serde(flatten)]
+    labels: LabelCounts,
     lag: LagSummary,
     throughput: Throughput,
     timestamp: Timestamp,
@@ -183,6 +92,20 @@ struct Distribution {
     max: f64,
 }
 
+impl Distribution {
+    /// `unit` is the size of the response's unit, in the unit of `lag`.
+    fn new(mut lag: LagSpread, unit: f64) -> Distribution {
+        lag.means.sort_unstable_by(f64::total_cmp);
+        let convert = |value: f64| (value / unit * 1_000.0).round() / 1_000.0;
+        Distribution {
+            avg: convert(lag.sum / lag.partitions.max(1) as f64),
+            median: convert(lag.means.get(lag.means.len() / 2).copied().unwrap_or(0.0)),
+            min: convert(lag.min.unwrap_or(0) as f64),
+            max: convert(lag.max as f64),
+        }
+    }
+}
+
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 struct Throughput {
@@ -194,22 +117,31 @@ struct Throughput {
 pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     permit_rates(request)?;
     Ok(query::boxed(|context| {
-        let stats = TenantStats::load(context)?;
+        let mut totals = Totals::default();
+        let (mut time_lag_us, mut offset_lag) = (LagSpread::default(), LagSpread::default());
+        let mut computed_us = context.now_us()?;
+        let selector = QueueSelector { with_time_lag: true, ..QueueSelector::default() };
+        visit_sums(context, selector, Grouping::Label, |sums| {
+            totals.add(&sums);
+            time_lag_us.add(&sums.time_lag_us);
+            offset_lag.add(&sums.offset_lag);
+            computed_us = computed_us.min(sums.computed_us);
+            2 * size_of_val(&*sums.offset_lag.means)
+        })?;
         let seconds_window = Window::new(Interval::Second, None, None, unix_now_us());
         let (_, rates) = context.message_rates(seconds_window).pop().unwrap_or_default();
         Ok(JsonResponse::ok(&Overview {
-            totals: stats.totals,
-            namespaces: stats.count_distinct(|queue| &queue.namespace),
-            tasks: stats.count_distinct(|queue| &queue.task),
+            totals,
+            labels: LabelCounts::load(context)?,
             lag: LagSummary {
-                time: stats.lag_distribution(|queue| queue.time_lag_us, seconds),
-                offset: stats.lag_distribution(|queue| queue.offset_lag, |count| count as f64),
+                time: Distribution::new(time_lag_us, 1e6),
+                offset: Distribution::new(offset_lag, 1.0),
             },
             throughput: Throughput {
                 ingested_per_second: rates.pushed_per_second,
                 processed_per_second: rates.acked_per_second,
             },
-            timestamp: Timestamp(stats.computed_us),
+            timestamp: Timestamp(computed_us),
             stats_age: context.cache_age().as_secs(),
         }))
     }))
@@ -256,10 +188,10 @@ struct Status {
 
 #[derive(Serialize, JsonSchema)]
 struct QueueCounts {
-    total: usize,
+    total: i64,
     partitions: i64,
-    namespaces: usize,
-    tasks: usize,
+    #[serde(flatten)]
+    labels: LabelCounts,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -283,23 +215,23 @@ pub fn status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     permit_rates(request)?;
     let window = parse_window(request)?;
     Ok(query::boxed(move |context| {
-        let stats = TenantStats::load(context)?;
-        let messages = stats.totals.messages;
+        let mut totals = Totals::default();
+        visit_sums(context, QueueSelector::default(), Grouping::Label, |sums| {
+            totals.add(&sums);
+            0
+        })?;
+        let labels = LabelCounts::load(context)?;
+        let messages = totals.messages;
         let throughput = series(context, window);
         Ok(JsonResponse::ok(&Status {
             header: SeriesHeader::new(window, throughput.len()),
             stats_age: context.cache_age().as_secs(),
-            partial: stats.totals.partial,
+            partial: totals.partial,
             throughput,
             workers: workers(context),
-            queues: QueueCounts {
-                total: stats.totals.queues,
-                partitions: stats.totals.partitions,
-                namespaces: stats.count_distinct(|queue| &queue.namespace),
-                tasks: stats.count_distinct(|queue| &queue.task),
-            },
+            queues: QueueCounts { total: totals.queues, partitions: totals.partitions, labels },
             messages,
-            leases: LeaseCounts { active: stats.totals.leases, messages: messages.processing },
+            leases: LeaseCounts { active: totals.leases, messages: messages.processing },
             dead_letter_queue: DeadLetterCounts { total: messages.dead_letter },
             errors: ErrorCounts { failing: messages.failed },
         }))
@@ -331,13 +263,18 @@ pub fn analytics(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct WorkerMetrics<'a> {
+struct WorkerMetrics {
     #[serde(flatten)]
     header: SeriesHeader,
     summary: WorkerSummary,
     time_series: Series,
     workers: [EngineSummary; 1],
-    queues: Vec<QueueActivity<'a>>,
+    /// Sorted by name.
+    queues: Vec<QueueActivity>,
+    /// Present if `queues` has only those with the most pending messages and dead letters. The
+    /// summary covers all.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    capped: bool,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -350,8 +287,8 @@ struct WorkerSummary {
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct QueueActivity<'a> {
-    queue: &'a str,
+struct QueueActivity {
+    queue: String,
     active_leases: i64,
     messages: MessageCounts,
     max_lag_seconds: f64,
@@ -362,27 +299,52 @@ pub fn worker_metrics(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
     permit_rates(request)?;
     let window = parse_window(request)?;
     Ok(query::boxed(move |context| {
-        let stats = TenantStats::load(context)?;
-        let queues = stats.queues.iter().map(|queue| QueueActivity {
-            queue: &queue.name,
-            active_leases: queue.leases,
-            messages: queue.messages,
-            max_lag_seconds: seconds(queue.time_lag_us.max),
-        });
+        let (totals, queues) = load_worst_queues(context)?;
         let time_series = series(context, window);
         Ok(JsonResponse::ok(&WorkerMetrics {
             header: SeriesHeader::new(window, time_series.len()),
-            summary: WorkerSummary { totals: stats.totals, active_leases: stats.totals.leases },
+            summary: WorkerSummary { totals, active_leases: totals.leases },
             time_series,
             workers: workers(context),
-            queues: queues.collect(),
+            capped: totals.queues > queues.len() as i64,
+            queues,
         }))
     }))
+}
+
+/// Returns the totals of all queues, and as many queues as a response may hold.
+fn load_worst_queues(context: &mut QueryContext<'_>) -> QueryResult<(Totals, Vec<QueueActivity>)> {
+    let queues_max = context.monitored_queues_max();
+    let mut totals = Totals::default();
+    let mut worst = BTreeMap::new();
+    let selector = QueueSelector { with_time_lag: true, ..QueueSelector::default() };
+    visit_sums(context, selector, Grouping::Queue, |sums| {
+        totals.add(&sums);
+        let bytes = size_of::<QueueActivity>() + sums.key.len();
+        let rank = (Reverse(sums.messages.pending + sums.messages.dead_letter), totals.queues);
+        let queue = QueueActivity {
+            queue: sums.key,
+            active_leases: sums.leases,
+            messages: sums.messages,
+            max_lag_seconds: seconds(sums.time_lag_us.max),
+        };
+        worst.insert(rank, queue);
+        if worst.len() <= queues_max {
+            return bytes;
+        }
+        worst.pop_last();
+        0
+    })?;
+    let mut queues = Vec::from_iter(worst.into_values());
+    queues.sort_unstable_by(|left, right| left.queue.cmp(&right.queue));
+    Ok((totals, queues))
 }
 
 #[derive(Serialize, JsonSchema)]
 struct NamespaceList {
     namespaces: Vec<NamespaceTotals>,
+    #[serde(flatten)]
+    next_page: Option<NextPage>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -397,16 +359,18 @@ pub fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let page = Page::parse(request, i64::MAX)?;
     let patterns = NameFilter::statistics(request, Class::Durable).patterns();
     Ok(query::boxed(move |context| {
-        let namespaces = totals_by(context, &page, patterns.as_deref(), |queue| &queue.namespace)?
-            .map(|(namespace, totals)| NamespaceTotals { namespace, totals })
-            .collect();
-        Ok(JsonResponse::ok(&NamespaceList { namespaces }))
+        let (rows, next_page) = totals_by(context, "namespace", &page, patterns.as_deref())?;
+        let rows =
+            rows.into_iter().map(|(namespace, totals)| NamespaceTotals { namespace, totals });
+        Ok(JsonResponse::ok(&NamespaceList { namespaces: rows.collect(), next_page }))
     }))
 }
 
 #[derive(Serialize, JsonSchema)]
 struct TaskList {
     tasks: Vec<TaskTotals>,
+    #[serde(flatten)]
+    next_page: Option<NextPage>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -421,28 +385,48 @@ pub fn tasks(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let page = Page::parse(request, i64::MAX)?;
     let patterns = NameFilter::statistics(request, Class::Durable).patterns();
     Ok(query::boxed(move |context| {
-        let tasks = totals_by(context, &page, patterns.as_deref(), |queue| &queue.task)?
-            .map(|(task, totals)| TaskTotals { task, totals })
-            .collect();
-        Ok(JsonResponse::ok(&TaskList { tasks }))
+        let (rows, next_page) = totals_by(context, "task", &page, patterns.as_deref())?;
+        let rows = rows.into_iter().map(|(task, totals)| TaskTotals { task, totals });
+        Ok(JsonResponse::ok(&TaskList { tasks: rows.collect(), next_page }))
     }))
 }
 
-/// Groups the queues by an attribute and returns one page of totals. Empty values are skipped.
+/// Returns one page of the totals by `column`, which is `namespace` or `task`. It examines only the
+/// queues of that page.
 fn totals_by(
     context: &mut QueryContext<'_>,
+    column: &'static str,
     page: &Page,
     patterns: Option<&[String]>,
-    attribute: fn(&QueueFigures) -> &str,
-) -> QueryResult<impl Iterator<Item = (String, Totals)>> {
-    let mut totals: BTreeMap<String, Totals> = BTreeMap::new();
-    for queue in load_all(context, QueueSelector { patterns, ..QueueSelector::default() })? {
-        let value = attribute(&queue);
-        if value > page.after.as_deref().unwrap_or("") {
-            totals.entry(value.to_owned()).or_default().add(&queue);
-        }
+) -> QueryResult<(BTreeMap<String, Totals>, Option<NextPage>)> {
+    let limit = page.limit.min(context.monitored_queues_max() as i64);
+    let after = page.after.as_deref().unwrap_or("");
+    let range = &context.query_statistics(
+        include_str!("../sql/label_range.sql"),
+        &[&context.tenant_uuid(), &column, &after, &limit, &page.offset, &patterns],
+    )?[0];
+    let mut totals = BTreeMap::<String, Totals>::new();
+    let (Some(first), Some(last)) = (range.try_get("first")?, range.try_get("last")?) else {
+        return Ok((totals, None));
+    };
+    let labels = Some(LabelRange { column, first, last });
+    let selector = QueueSelector { labels, patterns, ..QueueSelector::default() };
+    visit_sums(context, selector, Grouping::Label, |sums| {
+        let mut bytes = 0;
+        let entry = totals.entry(sums.key.clone()).or_insert_with_key(|label| {
+            bytes = size_of::<(String, Totals)>() + label.len();
+            Totals::default()
+        });
+        entry.add(&sums);
+        bytes
+    })?;
+    let mut next_page = range.try_get::<_, bool>("has_more")?.then(|| NextPage::after(last));
+    // Queues that were created since the range was read may have added to it.
+    while totals.len() as i64 > limit {
+        totals.pop_last();
+        next_page = totals.last_key_value().map(|(label, _)| NextPage::after(label));
     }
-    Ok(totals.into_iter().skip(page.offset as usize).take(page.limit as usize))
+    Ok((totals, next_page))
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -462,20 +446,23 @@ pub fn refresh(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     }))
 }
 
-const TOTALS_BOUNDS: &str = "Visits all queues of the tenant, for at most \
-    30 s, in steps that have the limits and samples of the queue listing. \
-    Holds at most 32 MiB, which is enough for 100,000 queues with short names.";
+const TOTALS_BOUNDS: &str = "Visits all queues of the tenant, for at most 30 s, in steps that have \
+    the limits and samples of the queue listing.";
+const LABELS_BOUNDS: &str = "Returns at most as many rows as the broker monitors queues: from 1,024 \
+    to 131,072, depending on `QUEEN_MEMORY_BYTES`. Visits their queues like the totals.";
+const ACTIVITY_BOUNDS: &str = "Returns at most as many queues as the broker monitors: from 1,024 to \
+    131,072, depending on `QUEEN_MEMORY_BYTES`. Visits all queues like the totals.";
 
 pub const GET: Doc =
     Doc::new(Tag::Statistics, "Get totals and lag").returns::<Overview>().bounds(TOTALS_BOUNDS);
 pub const NAMESPACES: Doc = Doc::new(Tag::Statistics, "List namespaces")
     .query::<PageQuery>()
     .returns::<NamespaceList>()
-    .bounds(TOTALS_BOUNDS);
+    .bounds(LABELS_BOUNDS);
 pub const TASKS: Doc = Doc::new(Tag::Statistics, "List tasks")
     .query::<PageQuery>()
     .returns::<TaskList>()
-    .bounds(TOTALS_BOUNDS);
+    .bounds(LABELS_BOUNDS);
 pub const STATUS: Doc = Doc::new(Tag::Statistics, "Get totals and throughput")
     .query::<SeriesParams>()
     .returns::<Status>()
@@ -486,8 +473,8 @@ pub const ANALYTICS: Doc = Doc::new(Tag::Statistics, "Get message rates")
     .bounds("Reads a series of fixed length from the leader's memory.");
 pub const WORKER_METRICS: Doc = Doc::new(Tag::Statistics, "Get queue activity")
     .query::<SeriesParams>()
-    .returns::<WorkerMetrics<'_>>()
-    .bounds(TOTALS_BOUNDS);
+    .returns::<WorkerMetrics>()
+    .bounds(ACTIVITY_BOUNDS);
 pub const REFRESH: Doc = Doc::new(Tag::Statistics, "Clear cached statistics")
     .returns::<Refreshed>()
     .bounds("Does no database work that depends on the stored data.");

@@ -176,6 +176,7 @@ fn query_queue(
         let selector = QueueSelector {
             name: Some(&name),
             group: group.as_deref(),
+            is_for_later_page: page.after.is_some(),
             ..QueueSelector::default()
         };
         let Some(queue) = selector.load(context)?.pop() else {
@@ -198,7 +199,6 @@ fn load_partitions(
             &context.tenant_uuid(),
             &queue.name,
             &group,
-            &queue.id,
             &page.after,
             &(page.limit + 1),
             &page.offset,
@@ -441,7 +441,8 @@ const LIST_BOUNDS: &str = "Returns at most 1,000 queues. Counts up to 50,001 par
     queue, then computes the statistics of at most 250,000 partitions in all, and samples further \
     queues in the background. Responds with 413 if there are more than 20 million dead letters.";
 const QUEUE_BOUNDS: &str = "Returns at most 1,000 partitions. The totals of a large queue are \
-    sampled in the background. Responds with 413 if it has more than 20 million dead letters.";
+    sampled in the background, and with `after` any may be 5 s old. Responds with 413 if it has \
+    more than 20 million dead letters.";
 
 pub const LIST: Doc = Doc::new(Tag::Statistics, "List queues")
     .query::<ListParams>()

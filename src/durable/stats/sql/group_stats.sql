@@ -28,21 +28,30 @@ WITH clock AS MATERIALIZED (
          OR strpos(lower(grp.queue), lower($11::text COLLATE "C")) > 0)
   ORDER BY grp.queue, grp.name LIMIT $2::bigint + $3::bigint
 ), searched AS MATERIALIZED (
-  -- The queues in which an absent group can be on the page.
-  SELECT queue.name FROM queen.durable_queue AS queue
+  -- The absent groups of the queues in which one can be on the page.
+  SELECT queue.name, absent.names, absent.created_us FROM queen.durable_queue AS queue
+  CROSS JOIN LATERAL (
+    SELECT array_agg(one.name) AS names, array_agg(one.created_us) AS created_us
+    FROM queen.absent_groups($1::uuid, queue.name) AS one
+    WHERE ($6::text IS NULL OR one.name = $6::text) AND (queue.name, one.name) > ($7::text, $8::text)
+      AND ($11::text IS NULL OR strpos(lower(one.name), lower($11::text COLLATE "C")) > 0
+           OR strpos(lower(queue.name), lower($11::text COLLATE "C")) > 0)
+  ) AS absent
   WHERE EXISTS (SELECT FROM queen.durable_discovery WHERE tenant = $1::uuid)
     AND queue.tenant = $1::uuid AND ($4::text IS NULL OR queue.name = $4::text)
     AND ($5::text[] IS NULL OR queue.name LIKE ANY ($5::text[])) AND queue.name >= $7::text
-    AND (queue.name > (SELECT max(joined.queue) FROM joined HAVING count(*) = $2::bigint + $3::bigint)) IS NOT TRUE
+    -- Names have at most 512 bytes, so the second bound is above all of them.
+    AND queue.name <= coalesce(
+      (SELECT max(joined.queue) FROM joined HAVING count(*) = $2::bigint + $3::bigint), repeat(chr(1114111), 129)
+    )
+    AND absent.names IS NOT NULL
+  ORDER BY queue.name LIMIT $2::bigint + $3::bigint
 ), page AS MATERIALIZED (
   -- Here an absent group has a negative id, because the joins need a unique one.
   SELECT * FROM joined
   UNION ALL
   SELECT -row_number() OVER (), searched.name, absent.name, 'all', NULL, absent.created_us, false
-  FROM searched CROSS JOIN LATERAL queen.absent_groups($1::uuid, searched.name) AS absent
-  WHERE ($6::text IS NULL OR absent.name = $6::text) AND (searched.name, absent.name) > ($7::text, $8::text)
-    AND ($11::text IS NULL OR strpos(lower(absent.name), lower($11::text COLLATE "C")) > 0
-         OR strpos(lower(searched.name), lower($11::text COLLATE "C")) > 0)
+  FROM searched CROSS JOIN LATERAL unnest(searched.names, searched.created_us) AS absent (name, created_us)
   ORDER BY queue, name LIMIT $2::bigint OFFSET $3::bigint
 ), selected AS MATERIALIZED (
   SELECT queue.id, names.queue AS name,
@@ -53,8 +62,8 @@ WITH clock AS MATERIALIZED (
     WHERE stored.tenant = $1::uuid AND stored.name = names.queue OFFSET 0
   ) AS queue
 ), queues AS MATERIALIZED (
-  SELECT selected.*, queen.has_reservations(id), $9::bigint[] IS NULL
-    AND id IN (SELECT queen.sampled_queues(ARRAY(SELECT id FROM selected), $10::bigint)) AS is_large
+  SELECT selected.*, EXISTS (SELECT FROM queen.durable_reservation WHERE queue_id = selected.id OFFSET 0) AS has_reservations,
+    $9::bigint[] IS NULL AND id IN (SELECT queen.sampled_queues(ARRAY(SELECT id FROM selected), $10::bigint)) AS is_large
   FROM selected
 ), extents AS MATERIALIZED (
   SELECT queues.name AS queue, part.id, newest.next_offset, newest.base_offset AS newest_base,

@@ -1,7 +1,9 @@
 -- Lists a queue's partitions by name with their message counts. oldest_us_le is the little-endian
 -- timestamp of the oldest record, which follows its length (4 bytes) and flags (1 byte).
--- $1 tenant, $2 queue name, $3 group (NULL: the slowest), $4 queue id, $5 after name, $6 limit,
--- $7 offset
+-- $1 tenant, $2 queue name, $3 group (NULL: the slowest), $4 after name, $5 limit, $6 offset
+WITH queue AS MATERIALIZED (
+  SELECT id FROM queen.durable_queue WHERE tenant = $1::uuid AND name = $2::text
+)
 SELECT page.id, page.name, page.created_us,
        coalesce(newest.next_offset - oldest.first_offset, 0) AS stored,
        greatest(page.purged_before - oldest.first_offset, 0) AS purged,
@@ -12,14 +14,14 @@ SELECT page.id, page.name, page.created_us,
 FROM (
   SELECT queen.now_us() AS now_us, ARRAY(
     SELECT grp.id FROM queen.queue_groups($1::uuid, $2::text) AS grp WHERE $3::text IS NULL OR grp.name = $3::text
-  ) AS groups, (SELECT queen.has_reservations($4::bigint)) OFFSET 0
+  ) AS groups, (SELECT queen.has_reservations(id) FROM queue) OFFSET 0
 ) AS clock
 CROSS JOIN (
   SELECT stored.id, stored.name, stored.created_us, stored.expired_before, stored.positions, stored.holes,
          stored.purged_before
   FROM queen.durable_partition AS stored
-  WHERE stored.queue_id = $4::bigint AND ($5::text IS NULL OR stored.name > $5::text)
-  ORDER BY stored.name LIMIT $6::bigint OFFSET $7::bigint
+  WHERE stored.queue_id = (SELECT id FROM queue) AND ($4::text IS NULL OR stored.name > $4::text)
+  ORDER BY stored.name LIMIT $5::bigint OFFSET $6::bigint
 ) AS page
 LEFT JOIN LATERAL (
   SELECT segment.base_offset + segment.count AS next_offset, segment.created_us

@@ -4,14 +4,16 @@
 -- range takes two index lookups, one for its oldest segment and one for its newest. Cursors are read
 -- per group and hash-joined. Segment and byte counts are extrapolated from the newest segment. Time
 -- lag takes a third lookup unless the first pending message is in the newest segment. OFFSET 0 keeps
--- the planner from turning an index lookup into a join.
+-- the planner from turning an index lookup into a join. queen.has_reservations would be planned anew
+-- for each queue, which nearly doubles the cost of small queues, so its test is repeated here.
 --
 -- The partitions of a queue that `is_large` are left out. stats/large.rs examines them a page at a
 -- time, by passing their sorted ids as $14, and then also gets the figures of each.
 --
 -- $1 tenant, $2 queue, $3 namespace, $4 task, $5 group (NULL: the slowest), $6 after name, $7 limit,
 -- $8 offset, $9 compute time lag, $10 name prefix, $11 permitted queues (NULL: all), $12 partitions to
--- examine, $13 cursors and dead letters to examine, $15 the total cost for queen.sampled_queues.
+-- examine, $13 cursors and dead letters to examine, $15 the total cost for queen.sampled_queues,
+-- $16 'namespace' or 'task' to select the queues in which that is from $17 to $18.
 -- If is_over_limit is set, the figures are wrong.
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
@@ -21,14 +23,18 @@ WITH clock AS MATERIALIZED (
     AND ($2::text IS NULL OR queue.name = $2::text)
     AND ($3::text IS NULL OR queue.namespace = $3::text)
     AND ($4::text IS NULL OR queue.task = $4::text)
+    AND CASE $16::text
+      WHEN 'namespace' THEN queue.namespace <> '' AND queue.namespace BETWEEN $17::text AND $18::text
+      WHEN 'task' THEN queue.task <> '' AND queue.task BETWEEN $17::text AND $18::text
+      ELSE true END
     AND ($6::text IS NULL OR queue.name > $6::text)
     AND ($11::text[] IS NULL OR queue.name LIKE ANY ($11::text[]))
     -- Unlike starts_with, LIKE uses the index in all supported versions.
     AND ($10::text IS NULL OR queue.name LIKE regexp_replace($10::text, '[!%_]', E'!\\&', 'g') || '%' ESCAPE '!')
   ORDER BY queue.name LIMIT $7::bigint OFFSET $8::bigint
 ), page AS MATERIALIZED (
-  SELECT selected.*, queen.has_reservations(id), $14::bigint[] IS NULL
-    AND id IN (SELECT queen.sampled_queues(ARRAY(SELECT id FROM selected), $15::bigint)) AS is_large
+  SELECT selected.*, EXISTS (SELECT FROM queen.durable_reservation WHERE queue_id = selected.id OFFSET 0) AS has_reservations,
+    $14::bigint[] IS NULL AND id IN (SELECT queen.sampled_queues(ARRAY(SELECT id FROM selected), $15::bigint)) AS is_large
   FROM selected
 ), groups AS MATERIALIZED (
   SELECT page.id AS queue_id, grp.id

@@ -7,7 +7,7 @@ WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), page AS MATERIALIZED (
   SELECT queue.id, queue.name, translate($7::text::jsonb ->> queue.id::text, '[]', '{}')::bigint[] AS only_ids,
-         queen.has_reservations(queue.id)
+         EXISTS (SELECT FROM queen.durable_reservation WHERE queue_id = queue.id OFFSET 0) AS has_reservations
   FROM queen.durable_queue AS queue
   WHERE queue.tenant = $1::uuid AND ($2::text IS NULL OR queue.name = $2::text)
     AND ($4::text[] IS NULL OR queue.name LIKE ANY ($4::text[]))

@@ -3,11 +3,12 @@
 
 use bytes::Bytes;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
 use crate::query::api::{
-    AsString, ID_DENIED, NameFilter, OffsetQuery, Pagination, RawJson, error_response,
+    AsString, ID_DENIED, NameFilter, OffsetQuery, Pagination, Param, RawJson, error_response,
 };
 use crate::query::{self, Query, QueryContext, QueryResult};
 use crate::queue::api::validate;
@@ -15,42 +16,80 @@ use crate::storage::replace_nul;
 use crate::types::records_from;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
+use queen_api::unknown::field_names;
 use queen_api::{ApiError, JsonResponse, Request};
 use queen_types::limits::{
     READ_BYTES_MAX, TRACE_ROWS_DEFAULT, TRACE_ROWS_MAX, TRACE_SEGMENT_BYTES,
 };
 
-/// `GET /api/v1/traces/names`: one page of trace names, most recently used first.
+#[derive(Deserialize, JsonSchema)]
+struct NamesParams {
+    /// `recent` (the default) puts the most recently used first. `name` is faster for a long list.
+    sort: Param,
+    /// The `nextAfter` of the previous page. It needs `sort=name`.
+    after: Param,
+}
+
+/// `GET /api/v1/traces/names`: one page of trace names.
 pub fn trace_names(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
-    let page = pagination(request)?;
+    let (page, params) = pagination::<NamesParams>(request)?;
+    let after = params.after.name("after")?;
+    let is_by_name = match params.sort.text() {
+        Some("name") => true,
+        None | Some("recent") if after.is_none() => false,
+        _ => return Err(ApiError::bad_request("sort must be recent or name, and name with after")),
+    };
     let patterns = NameFilter::contents(request).patterns();
     Ok(query::boxed(move |context| {
         let tenant = context.tenant_uuid();
-        let count = context.query(include_str!("../sql/count_names.sql"), &[&tenant, &patterns])?;
-        let rows = context.query(
-            include_str!("../sql/names.sql"),
-            &[&tenant, &page.limit, &page.offset, &patterns],
-        )?;
+        let mut total = None;
+        if after.is_none() {
+            let sql = include_str!("../sql/count_names.sql");
+            total = context.query(sql, &[&tenant, &patterns])?[0].try_get("total")?;
+        }
+        let rows = if is_by_name {
+            let sql = include_str!("../sql/names_after.sql");
+            let after = after.as_deref().unwrap_or("");
+            context.query(sql, &[&tenant, &page.limit, &page.offset, &patterns, &after])?
+        } else {
+            let sql = include_str!("../sql/names.sql");
+            context.query(sql, &[&tenant, &page.limit, &page.offset, &patterns])?
+        };
+        let names = rows.iter().map(TraceName::from_row).collect::<Result<Vec<_>, _>>()?;
+        let last = names.get(page.limit as usize - 1).filter(|_| is_by_name);
+        let next_after = last.map(|last| last.trace_name);
         Ok(JsonResponse::ok(&NamesResponse {
-            trace_names: rows.iter().map(TraceName::from_row).collect::<Result<_, _>>()?,
-            total: count[0].try_get("total")?,
+            trace_names: names,
+            total,
             pagination: page,
+            next_after,
         }))
     }))
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct ByNameParams {
+    /// The `nextAfter` of the previous page. Unlike `offset`, it does not slow down later pages.
+    after: Param,
 }
 
 /// `GET /api/v1/traces/by-name/{name}`: one page of traces with message payloads, newest first.
 pub fn traces_by_name(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let name = validate::path_name(request, "name")?;
-    let page = pagination(request)?;
+    let (page, params) = pagination::<ByNameParams>(request)?;
+    let after = params.after.integer("after", 0..=i64::MAX)?;
     let patterns = NameFilter::contents(request).patterns();
     Ok(query::boxed(move |context| {
         let tenant = context.tenant_uuid();
-        let count = context
-            .query(include_str!("../sql/count_by_name.sql"), &[&tenant, &name, &patterns])?;
+        let mut total = None;
+        if after.is_none() {
+            let sql = include_str!("../sql/count_by_name.sql");
+            total = context.query(sql, &[&tenant, &name, &patterns])?[0].try_get("total")?;
+        }
+        let end_id = after.unwrap_or(i64::MAX);
         let rows = context.query(
             include_str!("../sql/by_name.sql"),
-            &[&tenant, &name, &page.limit, &page.offset, &TRACE_SEGMENT_BYTES, &patterns],
+            &[&tenant, &name, &page.limit, &page.offset, &TRACE_SEGMENT_BYTES, &patterns, &end_id],
         )?;
         let mut traces = Vec::with_capacity(rows.len());
         for row in &rows {
@@ -58,11 +97,8 @@ pub fn traces_by_name(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
             trace.message_payload = message_payload(context, row, &trace)?;
             traces.push(trace);
         }
-        Ok(JsonResponse::ok(&ByNameResponse {
-            traces,
-            total: count[0].try_get("total")?,
-            pagination: page,
-        }))
+        let next_after = traces.get(page.limit as usize - 1).map(|last| last.id);
+        Ok(JsonResponse::ok(&ByNameResponse { traces, total, pagination: page, next_after }))
     }))
 }
 
@@ -95,27 +131,39 @@ pub fn traces_by_message(request: &Request<'_>) -> Result<Box<dyn Query>, ApiErr
     }))
 }
 
-fn pagination(request: &Request<'_>) -> Result<Pagination, ApiError> {
-    let params: OffsetQuery = request.query()?;
+/// Parses a query string that also has the parameters of `F`.
+fn pagination<F: DeserializeOwned>(request: &Request<'_>) -> Result<(Pagination, F), ApiError> {
+    let params: OffsetQuery = request.query_allowing(field_names::<F>())?;
     let limit = params.limit.integer("limit", 1..=i64::MAX)?;
-    Ok(Pagination {
+    let page = Pagination {
         limit: limit.unwrap_or(TRACE_ROWS_DEFAULT.into()).min(TRACE_ROWS_MAX.into()),
         offset: params.offset.integer("offset", 0..=i64::MAX)?.unwrap_or(0),
-    })
+    };
+    Ok((page, request.query_allowing(field_names::<OffsetQuery>())?))
 }
 
 #[derive(Serialize, JsonSchema)]
 struct NamesResponse<'a> {
     trace_names: Vec<TraceName<'a>>,
-    total: i64,
+    /// Absent with `after`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    total: Option<i64>,
     pagination: Pagination,
+    /// Present with `sort=name` if the page is full.
+    #[serde(rename = "nextAfter", skip_serializing_if = "Option::is_none")]
+    next_after: Option<&'a str>,
 }
 
 #[derive(Serialize, JsonSchema)]
 struct ByNameResponse<'a> {
     traces: Vec<Trace<'a>>,
-    total: i64,
+    /// Absent with `after`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    total: Option<i64>,
     pagination: Pagination,
+    /// Present if the page is full.
+    #[serde(rename = "nextAfter", skip_serializing_if = "Option::is_none")]
+    next_after: Option<AsString<i64>>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -200,12 +248,15 @@ fn message_payload(
 }
 
 pub const NAMES: Doc = Doc::new(Tag::Traces, "List trace names")
+    .query::<NamesParams>()
     .query::<OffsetQuery>()
     .returns::<NamesResponse<'_>>()
     .bounds(
-        "Returns at most 1,000 names. Visits all named traces of the tenant, for at most 30 s.",
+        "Returns at most 1,000 names. Visits all named traces of the tenant, for at most 30 s; \
+         with `after`, only those of the page.",
     );
 pub const BY_NAME: Doc = Doc::new(Tag::Traces, "List traces by name")
+    .query::<ByNameParams>()
     .query::<OffsetQuery>()
     .returns::<ByNameResponse<'_>>()
     .bounds(
@@ -229,11 +280,12 @@ mod tests {
             ("limit=7&offset=9", 7, 9),
             ("limit=99999999999999999999", TRACE_ROWS_MAX, 0),
         ] {
-            let page = with_request(query, "", pagination).unwrap();
+            let (page, _) = with_request(query, "", pagination::<ByNameParams>).unwrap();
             assert_eq!((page.limit, page.offset), (limit.into(), offset), "{query}");
         }
         for query in ["limit=0", "limit=-1", "limit=x", "offset=-1", "offset=1.5"] {
-            assert_rejected(with_request(query, "", pagination), "an integer");
+            let result = with_request(query, "", pagination::<ByNameParams>);
+            assert_rejected(result.map(|(page, _)| page), "an integer");
         }
     }
 }

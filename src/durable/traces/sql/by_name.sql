@@ -1,6 +1,6 @@
 -- One page of the traces of tenant $1 named $2, newest first. Each row includes the segment that
 -- contains its message, until the segments total more than $5 bytes. $6 has the permitted queues
--- (NULL: all).
+-- (NULL: all). Only ids below $7 are listed.
 SELECT page.*, CASE WHEN sum(page.segment_bytes) OVER (
          ORDER BY page.id DESC ROWS UNBOUNDED PRECEDING
        ) <= $5 THEN containing.payload END AS payload, containing.base_offset
@@ -23,7 +23,7 @@ FROM (
     CROSS JOIN LATERAL (
       SELECT queue.name FROM queen.durable_queue AS queue WHERE queue.id = label.queue_id OFFSET 0
     ) AS owner
-    WHERE label.tenant = $1 AND label.name = $2
+    WHERE label.tenant = $1 AND label.name = $2 AND label.trace_id < $7
       AND ($6::text[] IS NULL OR owner.name LIKE ANY ($6::text[]))
     ORDER BY label.trace_id DESC LIMIT $3 OFFSET $4
   ) AS named

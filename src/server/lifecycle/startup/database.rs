@@ -163,6 +163,7 @@ fn start_query_pool(config: &Config, shared: &mut Shared) -> Result<QueryPool, F
         cipher: cipher(config),
         response_budget: shared.budgets.responses.clone(),
         page_bytes: config.memory.page_bytes(),
+        monitored_queues_max: config.memory.monitored_queues_max(),
         has_tenancy: config.tenancy.header,
         stall: config.durable.stall,
         samples: Arc::default(),

@@ -251,7 +251,8 @@ impl Shared {
                 (shards, Status::off(reason, *is_intended))
             }
             DatabaseChoice::Server(_) | DatabaseChoice::Embedded => {
-                (shards + 2, Status::starting(config.durable.log_groups))
+                let queues_max = config.memory.monitored_queues_max();
+                (shards + 2, Status::starting(config.durable.log_groups, queues_max))
             }
         };
         let pairs: io::Result<Vec<_>> = (0..shards).map(|_| Notifier::pair()).collect();
@@ -327,6 +328,7 @@ fn start_monitor(config: &Config, shared: &Shared) -> io::Result<(MetricsRegistr
         tokens: shared.tokens.clone(),
         directories: database::directories(config),
         stall: config.durable.stall,
+        monitored_queues_max: config.memory.monitored_queues_max(),
     };
     let monitor = Monitor::start(&sources, &config.server.engine_cpus)?;
     Ok((sources.metrics, monitor))

@@ -46,6 +46,7 @@ pub(super) enum Kind {
     LaggingGroup,
     DeadLetters,
     NoConsumers,
+    CappedStatistics,
     // Reported by a broker of a later release.
     #[serde(other)]
     Other,
@@ -143,6 +144,9 @@ pub(super) fn part(
     let is_degraded = broker_items.iter().any(|item| item.kind == Kind::Degraded);
     if snapshot.has_storage_failed() && !is_degraded {
         broker_items.push(rules::sampling_failed());
+    }
+    if snapshot.omitted(part.tenant).may_hide_problems() {
+        broker_items.push(rules::statistics_capped());
     }
     let services = lock(&part.broker.monitor.services).problems(part.tenant, &part.broker.registry);
     let findings = rules::findings(snapshot, &services, part.tenant).into_iter();

@@ -123,6 +123,10 @@ pub(super) struct ActivityList {
     sampled_at: Option<Timestamp>,
     /// The number of matching queues.
     total: u64,
+    /// The broker has no room for the statistics of all durable queues, so quiet ones with small
+    /// backlogs are missing. With a filter or a scope, they are also missing in `total`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    capped: bool,
     /// The brokers whose queues are missing.
     unreachable: Vec<String>,
     inboxes: InboxSummary,
@@ -269,7 +273,18 @@ pub(super) fn part(
             }
         }
     }
-    let total = found.len() as u64;
+    let omitted =
+        if is_selected(&QueueClass::Durable) { snapshot.omitted(part.tenant).queues } else { 0 };
+    let is_filtered =
+        selection.queue.is_some() || selection.search.is_some() || part.request.scope.is_some();
+    let total = found.len() as u64 + if is_filtered { 0 } else { omitted };
+    if let Some(name) = &selection.queue
+        && omitted > 0
+        && part.request.reveals(QueueClass::Durable, name)
+    {
+        // The next sample then includes the queue.
+        part.broker.monitor.demand.record_opened((part.tenant, QueueClass::Durable, name.clone()));
+    }
     selection.paging.keep_to_end(&mut found, |left, right| left.0.compare(&right.0));
     let mut queues = Vec::new();
     for (key, queue) in found {
@@ -281,7 +296,14 @@ pub(super) fn part(
         queues.push(ActivityRow { queue: key.name.to_owned(), values, history });
     }
     let sampled_at = snapshot.sampled_at(part.request.includes_durable());
-    ActivityList { sampled_at, total, unreachable: Vec::new(), inboxes, queues }
+    ActivityList {
+        sampled_at,
+        total,
+        capped: omitted > 0,
+        unreachable: Vec::new(),
+        inboxes,
+        queues,
+    }
 }
 
 pub(super) fn merge(
@@ -293,6 +315,7 @@ pub(super) fn merge(
     let mut list = ActivityList { sampled_at, unreachable, ..ActivityList::default() };
     for part in parts {
         list.total += part.total;
+        list.capped |= part.capped;
         list.inboxes.add(&part.inboxes);
         list.queues.extend(part.queues);
     }

@@ -138,7 +138,7 @@ fn fraction(used: u64, limit: u64) -> f64 {
 }
 
 /// The growth of the totals. The current counts are those of `after`.
-fn increase(before: QueueTraffic, after: QueueTraffic) -> QueueTraffic {
+pub(super) fn increase(before: QueueTraffic, after: QueueTraffic) -> QueueTraffic {
     QueueTraffic {
         pushed: after.pushed.saturating_sub(before.pushed),
         popped: after.popped.saturating_sub(before.popped),

@@ -87,7 +87,7 @@ pub(super) fn findings<'a>(
             problem,
         }));
     }
-    for group in durable.into_iter().flat_map(|durable| durable.groups.values().flatten()) {
+    for group in durable.into_iter().flat_map(|durable| &durable.groups) {
         let finding =
             |problem| Finding { class, queue: &group.queue, group: Some(&group.group), problem };
         findings.extend(group_problem(group, snapshot.stall).map(finding));
@@ -423,6 +423,13 @@ pub(super) fn unreachable(broker_id: &str) -> Item {
 pub(super) fn sampling_failed() -> Item {
     let cause = "The durable queues could not be read, so their problems are not shown.".to_owned();
     Item::new(Kind::Degraded, Severity::Warning, cause, "Check PostgreSQL and the leader's log.")
+}
+
+pub(super) fn statistics_capped() -> Item {
+    let cause = "Too many durable queues or groups have a backlog, so only the worst are examined.";
+    let remedy = "`queen queue list` and `queen group list` show all of them. Delete unused ones, \
+                  or start their consumers.";
+    Item::new(Kind::CappedStatistics, Severity::Warning, cause.to_owned(), remedy)
 }
 
 pub(super) fn with_commas(number: u64) -> String {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::queue::{PassTime, QueueActivity};
+use super::queue::{PassTime, QueueActivity, increase};
 use crate::Status;
 use crate::monitoring::backlog::{
     DurableTenant, INTERVAL_MIN, OTHER_QUEUES, PAUSE_MAX, QueueSeries, Sample, StorageSample,
@@ -17,6 +17,7 @@ use crate::monitoring::backlog::{
 use crate::monitoring::demand::QueueId;
 use crate::monitoring::{Monitor, Sources};
 use queen_api::timestamp::Timestamp;
+use queen_durable::stats::sampler::Omitted;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::{QueueTraffic, unix_now_us};
 use queen_types::{QueueClass, TenantId};
@@ -26,6 +27,8 @@ const STEP: Duration = Duration::from_secs(5);
 /// While the activity is not viewed, a tenant keeps this many queues of each [`Category`].
 const UNVIEWED_QUEUES_MAX: usize = 2_000;
 const HISTORIES_MAX: usize = 2_000;
+/// A history takes as much memory as the other statistics of this many queues.
+const QUEUES_PER_HISTORY: usize = 8;
 const TENANT_HISTORIES_MAX: usize = 250;
 /// Requests stop waiting for the database thread's first pass after this time.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -99,6 +102,11 @@ impl Snapshot {
         self.storage.as_ref()?.tenants.as_ref()?.get(&tenant)
     }
 
+    /// The durable queues and groups of a tenant for which the snapshot has no room.
+    pub(super) fn omitted(&self, tenant: TenantId) -> Omitted {
+        self.durable(tenant).map(|durable| durable.omitted).unwrap_or_default()
+    }
+
     /// Returns the snapshot that follows this one, still without queues.
     fn next(
         &self,
@@ -153,6 +161,7 @@ struct Pass<'a> {
     /// The queues that get a history regardless of the limits.
     opened: Vec<QueueId>,
     histories: usize,
+    histories_max: usize,
     /// Indexed by [`QueueClass`].
     series: &'a mut [TopQueues; 2],
 }
@@ -172,7 +181,7 @@ impl Pass<'_> {
         let mut earlier = self.previous.queues(tenant, class).iter().peekable();
         let opened = self.opened.iter().filter(|id| id.0 == tenant && id.1 == class);
         let opened = BTreeSet::from_iter(opened.map(|(.., name)| name.as_str()));
-        let histories_max = HISTORIES_MAX.min(self.histories + TENANT_HISTORIES_MAX);
+        let histories_max = self.histories_max.min(self.histories + TENANT_HISTORIES_MAX);
         let mut list = QueueList::default();
         let mut counts = [0; 3];
         for mut queue in queues {
@@ -233,7 +242,9 @@ impl Pass<'_> {
         let storage = self.snapshot.storage.clone();
         let stored = storage.as_ref().and_then(|storage| storage.tenants.as_ref());
         let mut tenants = BTreeMap::<TenantId, BTreeMap<Arc<str>, QueueTraffic>>::new();
+        let mut total = QueueTraffic::default();
         for engine in &status.engines {
+            total += engine.queue_traffic();
             engine.visit_traffic(|tenant, name, traffic| {
                 tenants.entry(tenant).or_default().insert(name.into(), traffic);
             });
@@ -260,7 +271,16 @@ impl Pass<'_> {
             }
             queues.sort_by(|left, right| left.name.cmp(&right.name));
             self.add(tenant, QueueClass::Durable, queues.into_iter(), durable);
+            if let Some(durable) = durable {
+                let Omitted { backlog, fill, stuck_groups, .. } = durable.omitted;
+                let omitted = QueueSeries { backlog, fill, stuck_groups, ..QueueSeries::default() };
+                self.series[QueueClass::Durable as usize]
+                    .add_unnamed(&omitted, QueueTraffic::default());
+            }
         }
+        // The traffic of the queues that the meter or a snapshot had no room for.
+        let series = &mut self.series[QueueClass::Durable as usize];
+        series.add_unnamed(&QueueSeries::default(), increase(series.total.traffic, total));
     }
 }
 
@@ -299,6 +319,7 @@ pub(crate) fn run(monitor: &Monitor, sources: &Sources) {
             snapshot: previous.next(monitor, sources, storage.clone()),
             opened: monitor.demand.opened(),
             histories: 0,
+            histories_max: HISTORIES_MAX.min(sources.monitored_queues_max / QUEUES_PER_HISTORY),
             series: &mut series,
         };
         let started = pass.snapshot.time.now;

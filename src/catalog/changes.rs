@@ -1,4 +1,4 @@
-//! Reads the catalog, either in full or as the changes since a revision.
+//! Reads the catalog, in full, as the changes since a revision, or for one tenant.
 //!
 //! The *revision* is a counter that increases with every change. A deleted queue declaration leaves
 //! a *tombstone* row, so that other brokers learn of the deletion; old tombstones are purged.
@@ -31,6 +31,13 @@ pub struct Changes {
     pub policies: Vec<PolicyRow>,
 }
 
+/// The grant and the policies of one tenant.
+pub(crate) struct TenantRules {
+    pub(crate) grant: Option<Grant>,
+    pub(crate) default_options: Option<String>,
+    pub(crate) policies: Vec<PolicyRow>,
+}
+
 pub(crate) struct ReadStatements {
     state: Statement,
     all_queues: Statement,
@@ -38,6 +45,8 @@ pub(crate) struct ReadStatements {
     removed_queues: Statement,
     grants: Statement,
     policies: Statement,
+    tenant_grant: Statement,
+    tenant_policies: Statement,
 }
 
 impl ReadStatements {
@@ -50,12 +59,29 @@ impl ReadStatements {
             removed_queues: prepare(include_str!("sql/removed_queues.sql")).await?,
             grants: prepare(include_str!("sql/grants.sql")).await?,
             policies: prepare(include_str!("sql/policies.sql")).await?,
+            tenant_grant: prepare(include_str!("sql/tenant_grant.sql")).await?,
+            tenant_policies: prepare(include_str!("sql/tenant_policies.sql")).await?,
         })
     }
 
     pub(crate) async fn revision(&self, client: &Client) -> Result<u64, Error> {
         let row = client.query_one(&self.state, &[]).await?;
         Ok(unsigned(row.try_get("revision")?))
+    }
+
+    pub(crate) async fn tenant_rules(
+        &self,
+        client: &Client,
+        tenant: TenantId,
+    ) -> Result<TenantRules, Error> {
+        let tenant = tenant.as_uuid();
+        let grant = client.query_opt(&self.tenant_grant, &[&tenant]).await?;
+        let policies = client.query(&self.tenant_policies, &[&tenant]).await?;
+        Ok(TenantRules {
+            grant: grant.as_ref().map(grant_of).transpose()?,
+            default_options: grant.map_or(Ok(None), |row| row.try_get("default_options"))?,
+            policies: policies.iter().map(PolicyRow::read).collect::<Result<_, _>>()?,
+        })
     }
 
     /// Reads the changes since revision `known` from one snapshot, or everything if they are

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio_postgres::Statement;
 
-use super::changes::{Changes, ReadStatements};
+use super::changes::{Changes, ReadStatements, TenantRules};
 use super::store::{StoreItem, WriteStatements};
 use super::{GrantOp, GrantReply, PolicyChange};
 use queen_postgres::timeout::Timeout;
@@ -76,6 +76,17 @@ impl CatalogStore {
             statements.read.load(&mut connection.client, known, &timeout).await
         })?;
         Ok(Some(changes))
+    }
+
+    pub(crate) fn tenant_rules(
+        &mut self,
+        tenant: TenantId,
+        keep_waiting: &mut dyn FnMut() -> bool,
+    ) -> Result<TenantRules, DbError> {
+        let timeout = Timeout::from_ms(SESSION_STATEMENT_MS);
+        self.0.run(&timeout, keep_waiting, async |connection, statements| {
+            statements.read.tenant_rules(&connection.client, tenant).await
+        })
     }
 
     /// Writes `items` in one transaction, with the same result as applying them in order.

@@ -14,7 +14,7 @@ use queen_postgres::{
     ActiveEndpoint, Backoff, ConnectOptions, DbError, EndpointState, ServerRules, Session,
 };
 use queen_types::limits::{POLL_MS, SESSION_STATEMENT_MS, WRITE_RETRY_MS};
-use queen_types::{NamePattern, Policies, ShutdownToken, TenantId};
+use queen_types::{Policies, ShutdownToken, TenantId};
 
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_millis(SESSION_STATEMENT_MS);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
@@ -45,8 +45,6 @@ pub struct Catalog<S> {
     /// Queues that were deleted for being unused, and whose declarations have yet to be deleted.
     pub(crate) expired: BTreeSet<(TenantId, String)>,
     pub(crate) policies: Arc<Policies>,
-    /// The pattern of the policy that is about to be read back, which need not be compiled again.
-    pub(crate) committed_pattern: Option<NamePattern>,
     /// The last revision applied, or `None` if a full load is needed.
     pub(crate) revision: Option<u64>,
     poll_at: Instant,
@@ -71,7 +69,6 @@ impl<S: Shards> Catalog<S> {
             declared: Declared::default(),
             expired: BTreeSet::new(),
             policies: Arc::default(),
-            committed_pattern: None,
             revision: None,
             poll_at: now,
             maintenance_at: now,

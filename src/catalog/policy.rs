@@ -24,17 +24,18 @@ impl PolicyChange {
     /// Applies the change in memory. Returns the new policies, or `None` if it has no effect.
     pub fn apply(&self, tenant: TenantId, policies: &Policies) -> Option<Policies> {
         let (name, added) = match self {
-            PolicyChange::Put(policy) => (&policy.name, Some((tenant, policy.clone()))),
+            PolicyChange::Put(policy) => (&policy.name, Some(policy.clone())),
             PolicyChange::Delete { name } => (name, None),
         };
         let own = policies.of(tenant);
         let has_effect = own.iter().any(|policy| policy.name == *name)
             || (added.is_some() && own.len() < POLICIES_MAX);
-        let all = policies
-            .tenants()
-            .flat_map(|owner| policies.of(owner).iter().map(move |policy| (owner, policy.clone())));
-        let others = all.filter(|(owner, policy)| *owner != tenant || policy.name != *name);
-        has_effect.then(|| others.chain(added).collect())
+        has_effect.then(|| {
+            let others = own.iter().filter(|policy| policy.name != *name).cloned();
+            let mut changed = policies.clone();
+            changed.set(tenant, others.chain(added).collect());
+            changed
+        })
     }
 
     /// Runs in the caller's transaction. Returns whether the change had an effect.

@@ -50,6 +50,17 @@ pub trait Shards {
     /// Applies the policies, and the default options of grants, to existing and future queues.
     fn set_rules(&mut self, policies: &Arc<Policies>, default_options: &[(TenantId, String)]);
 
+    /// Like [`Self::set_grants`], for one tenant.
+    fn set_grant(&mut self, tenant: TenantId, grant: Option<Grant>);
+
+    /// Like [`Self::set_rules`], if only the rules of `tenant` can have changed.
+    fn set_tenant_rules(
+        &mut self,
+        tenant: TenantId,
+        policies: &Arc<Policies>,
+        default_options: Option<&str>,
+    );
+
     fn reply_grants(&mut self, request_id: RequestId, reply: &GrantReply);
 
     fn reply_policy(&mut self, request_id: RequestId, change: &PolicyChange, had_effect: bool);

@@ -1,8 +1,9 @@
 //! Applies the stored catalog (ephemeral queue declarations, grants, policies and pause switches)
 //! to this broker: in full after connecting, then incrementally.
 //!
-//! The event loop calls [`Catalog::sync`] after connecting and at each poll, and `write` calls it
-//! after committing a policy or a grant. The changes are passed on to the shards.
+//! The event loop calls [`Catalog::sync`] after connecting and at each poll, and `write` calls
+//! [`Catalog::sync_tenant`] after committing a policy or a grant. The changes are passed on to the
+//! shards.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use hashbrown::{HashMap, HashSet};
 use super::{Catalog, Changes, Shards};
 use queen_ephemeral::types::Declaration;
 use queen_postgres::DbError;
-use queen_types::{Policies, QueueName, RequestId, TenantId};
+use queen_types::{NamePattern, Policies, QueueName, RequestId, TenantId};
 
 /// The options of the declarations already applied, by tenant and queue.
 #[derive(Debug, Default)]
@@ -72,12 +73,33 @@ impl<S: Shards> Catalog<S> {
         Ok(())
     }
 
+    /// Reads and applies one tenant's grant and policies. A [`Self::sync`] reads those of all
+    /// tenants, which is too much for every request. The `committed` pattern is compiled already.
+    pub(super) fn sync_tenant(
+        &mut self,
+        tenant: TenantId,
+        committed: Option<&NamePattern>,
+    ) -> Result<(), DbError> {
+        let Some(store) = &mut self.store else {
+            return Ok(());
+        };
+        let rules = store.tenant_rules(tenant, &mut || self.queue.keep_waiting(&self.shutdown))?;
+        let rows = rules.policies.into_iter();
+        let own: Policies = rows.filter_map(|row| row.compile(&self.policies, committed)).collect();
+        if own.of(tenant) != self.policies.of(tenant) {
+            Arc::make_mut(&mut self.policies).set(tenant, own.of(tenant).to_vec());
+        }
+        let shards = &mut self.queue.shards;
+        shards.set_tenant_rules(tenant, &self.policies, rules.default_options.as_deref());
+        shards.set_grant(tenant, rules.grant);
+        self.queue.flush();
+        Ok(())
+    }
+
     fn apply(&mut self, changes: Changes) {
         self.collect_expired();
         let rows = changes.policies.into_iter();
-        let committed = self.committed_pattern.take();
-        let policies: Policies =
-            rows.filter_map(|row| row.compile(&self.policies, committed.as_ref())).collect();
+        let policies: Policies = rows.filter_map(|row| row.compile(&self.policies, None)).collect();
         if policies != *self.policies {
             self.policies = Arc::new(policies);
         }

@@ -6,11 +6,11 @@
 use std::time::{Duration, Instant};
 
 use super::event_loop::WRITE_TIMEOUT;
-use super::{Catalog, CatalogOp, CatalogRequest, PolicyChange, Shards, StoreItem};
+use super::{Catalog, CatalogOp, CatalogRequest, GrantOp, PolicyChange, Shards, StoreItem};
 use queen_ephemeral::registry::QueueReservation;
 use queen_ephemeral::types::{Configure, Declaration, Tier};
 use queen_postgres::DbError;
-use queen_types::{QueueName, RequestError, TenantId};
+use queen_types::{NamePattern, QueueName, RequestError, TenantId};
 
 /// A write is retried on a new connection only if it failed this quickly, so that its client gets a
 /// reply within 5 s.
@@ -198,16 +198,17 @@ impl<S: Shards> Catalog<S> {
         let result = match &request.op {
             CatalogOp::Policy(change) => {
                 store.change_policy(request.tenant, change, WRITE_TIMEOUT).map(|had_effect| {
-                    if let PolicyChange::Put(policy) = &**change {
-                        self.committed_pattern = Some(policy.pattern.clone());
-                    }
-                    self.apply_commit();
+                    let pattern = match &**change {
+                        PolicyChange::Put(policy) => Some(&policy.pattern),
+                        PolicyChange::Delete { .. } => None,
+                    };
+                    self.apply_commit(request.tenant, pattern);
                     self.queue.shards.reply_policy(request.request_id, change, had_effect);
                 })
             }
             CatalogOp::Grants(op) => store.grants(op, WRITE_TIMEOUT).map(|reply| {
-                if request.op.is_write() {
-                    self.apply_commit();
+                if let GrantOp::Put { tenant, .. } | GrantOp::Delete(tenant) = **op {
+                    self.apply_commit(tenant, None);
                 }
                 self.queue.shards.reply_grants(request.request_id, &reply);
             }),
@@ -219,9 +220,9 @@ impl<S: Shards> Catalog<S> {
     }
 
     /// Counts a committed policy or grant change, and applies it by reading it back.
-    fn apply_commit(&mut self) {
+    fn apply_commit(&mut self, tenant: TenantId, pattern: Option<&NamePattern>) {
         self.config.status.record_commit(1);
-        if let Err(err) = self.sync() {
+        if let Err(err) = self.sync_tenant(tenant, pattern) {
             self.handle_error(err);
         }
     }

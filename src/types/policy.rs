@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -102,7 +103,7 @@ pub struct QueuePolicy {
 
 /// An immutable snapshot of the policies of all tenants.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Policies(BTreeMap<TenantId, Vec<QueuePolicy>>);
+pub struct Policies(BTreeMap<TenantId, Arc<[QueuePolicy]>>);
 
 impl Policies {
     /// The tenants that have at least one policy.
@@ -112,7 +113,17 @@ impl Policies {
 
     /// A tenant's policies in order of precedence: by descending priority, then by name.
     pub fn of(&self, tenant: TenantId) -> &[QueuePolicy] {
-        self.0.get(&tenant).map_or(&[], Vec::as_slice)
+        self.0.get(&tenant).map_or(&[], |policies| policies)
+    }
+
+    /// Replaces the policies of one tenant.
+    pub fn set(&mut self, tenant: TenantId, mut policies: Vec<QueuePolicy>) {
+        if policies.is_empty() {
+            self.0.remove(&tenant);
+        } else {
+            policies.sort_by_cached_key(|policy| (Reverse(policy.priority), policy.name.clone()));
+            self.0.insert(tenant, policies.into());
+        }
     }
 
     /// Finds the one policy that applies to a queue. Too slow to call per message.
@@ -144,9 +155,8 @@ impl FromIterator<(TenantId, QueuePolicy)> for Policies {
         for (tenant, policy) in policies {
             tenants.entry(tenant).or_default().push(policy);
         }
-        for policies in tenants.values_mut() {
-            policies.sort_by_cached_key(|policy| (Reverse(policy.priority), policy.name.clone()));
-        }
-        Policies(tenants)
+        let mut all = Policies::default();
+        tenants.into_iter().for_each(|(tenant, policies)| all.set(tenant, policies));
+        all
     }
 }

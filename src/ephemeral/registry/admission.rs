@@ -66,7 +66,20 @@ impl AdmissionControl {
     }
 
     pub(super) fn set_grants(&self, grants: Vec<(TenantId, Grant)>) {
-        let grants: HashMap<TenantId, Grant> = grants.into_iter().collect();
+        self.store_grants(grants.into_iter().collect());
+    }
+
+    /// The caller must exclude other changes of the grants.
+    pub(super) fn set_grant(&self, tenant: TenantId, grant: Option<Grant>) {
+        if self.grant_of(tenant) != grant {
+            let mut grants = self.grants.load().as_deref().cloned().unwrap_or_default();
+            grants.remove(&tenant);
+            grants.extend(grant.map(|grant| (tenant, grant)));
+            self.store_grants(grants);
+        }
+    }
+
+    fn store_grants(&self, grants: HashMap<TenantId, Grant>) {
         let must_check = self.required || grants.values().any(|grant| !grant.enabled);
         self.grants.store(Some(Arc::new(grants)));
         self.set(GRANTS, must_check);

@@ -21,6 +21,21 @@ pub struct OptionRules {
     pub defaults: BTreeMap<TenantId, QueueOptions>,
 }
 
+impl OptionRules {
+    /// The tenants whose existing queues need [`QueueRegistry::rematch_page`].
+    pub fn changed_tenants(&self, old: &OptionRules) -> BTreeSet<TenantId> {
+        let tenants = [old, self]
+            .into_iter()
+            .flat_map(|rules| rules.policies.tenants().chain(rules.defaults.keys().copied()));
+        tenants
+            .filter(|&tenant| {
+                old.policies.of(tenant) != self.policies.of(tenant)
+                    || old.defaults.get(&tenant) != self.defaults.get(&tenant)
+            })
+            .collect()
+    }
+}
+
 impl QueueRegistry {
     pub fn policies(&self) -> Arc<Policies> {
         Arc::clone(&self.rules.load().policies)
@@ -32,23 +47,35 @@ impl QueueRegistry {
         self.config.effective(&defaults.unwrap_or_default())
     }
 
-    /// Replaces the rules for new queues. Returns the tenants whose existing queues need
-    /// [`Self::rematch_page`]. `update` runs again if another thread changed the rules meanwhile.
+    /// Replaces the rules for new queues, and returns the old ones. `update` runs again if another
+    /// thread changed the rules meanwhile.
     pub fn update_rules(
         &self,
         mut update: impl FnMut(&OptionRules) -> OptionRules,
-    ) -> BTreeSet<TenantId> {
-        let old = self.rules.rcu(|rules| update(rules));
-        let new = self.rules.load_full();
-        let tenants = [&old, &new]
-            .into_iter()
-            .flat_map(|rules| rules.policies.tenants().chain(rules.defaults.keys().copied()));
-        tenants
-            .filter(|&tenant| {
-                old.policies.of(tenant) != new.policies.of(tenant)
-                    || old.defaults.get(&tenant) != new.defaults.get(&tenant)
-            })
-            .collect()
+    ) -> Arc<OptionRules> {
+        self.rules.rcu(|rules| update(rules))
+    }
+
+    /// Sets a tenant's defaults, and `policies` in which only that tenant's may have changed.
+    /// Returns whether its existing queues need [`Self::rematch_page`].
+    pub fn set_tenant_rules(
+        &self,
+        tenant: TenantId,
+        policies: &Arc<Policies>,
+        defaults: Option<QueueOptions>,
+    ) -> bool {
+        let old = self.rules.load();
+        let is_changed = old.policies.of(tenant) != policies.of(tenant)
+            || old.defaults.get(&tenant) != defaults.as_ref();
+        if is_changed {
+            self.update_rules(|rules| {
+                let mut rules = OptionRules { policies: Arc::clone(policies), ..rules.clone() };
+                rules.defaults.remove(&tenant);
+                rules.defaults.extend(defaults.map(|options| (tenant, options)));
+                rules
+            });
+        }
+        is_changed
     }
 
     /// Applies the rules to one page of queues. Returns those whose options changed, and the name

@@ -27,7 +27,7 @@ use queen_ephemeral::registry::{OptionRules, QueueRegistry, QueueReservation, Sh
 use queen_ephemeral::routing;
 use queen_ephemeral::shard::reloads;
 use queen_ephemeral::types::{
-    Command, Configure, Declaration, Grant, QueueRef, ShardMessage, Tier,
+    Command, Configure, Declaration, Grant, QueueOptions, QueueRef, ShardMessage, Tier,
 };
 use queen_types::limits::START_WAIT_MS;
 use queen_types::{
@@ -213,6 +213,12 @@ impl ShardCores {
     }
 }
 
+fn read_default_options(tenant: TenantId, text: &str) -> Option<QueueOptions> {
+    read_options(text)
+        .inspect_err(|err| tracing::warn!(%tenant, %err, "ignoring invalid default options"))
+        .ok()
+}
+
 impl Shards for ShardCores {
     fn read_declaration(
         &self,
@@ -280,16 +286,29 @@ impl Shards for ShardCores {
     fn set_rules(&mut self, policies: &Arc<Policies>, default_options: &[(TenantId, String)]) {
         self.status.durable.set_policies(Arc::clone(policies));
         self.wake_engines();
-        let mut rules = OptionRules { policies: Arc::clone(policies), ..OptionRules::default() };
-        for (tenant, text) in default_options {
-            match read_options(text) {
-                Ok(options) => {
-                    rules.defaults.insert(*tenant, options);
-                }
-                Err(err) => tracing::warn!(%tenant, %err, "ignoring invalid default options"),
-            }
+        let defaults = (default_options.iter())
+            .filter_map(|(tenant, text)| Some((*tenant, read_default_options(*tenant, text)?)));
+        let rules = OptionRules { policies: Arc::clone(policies), defaults: defaults.collect() };
+        let old = self.registry.update_rules(|_| rules.clone());
+        for tenant in rules.changed_tenants(&old) {
+            self.rematch(tenant);
         }
-        for tenant in self.registry.update_rules(|_| rules.clone()) {
+    }
+
+    fn set_grant(&mut self, tenant: TenantId, grant: Option<Grant>) {
+        self.registry.set_grant(tenant, grant);
+    }
+
+    fn set_tenant_rules(
+        &mut self,
+        tenant: TenantId,
+        policies: &Arc<Policies>,
+        default_options: Option<&str>,
+    ) {
+        self.status.durable.set_policies(Arc::clone(policies));
+        self.wake_engines();
+        let defaults = default_options.and_then(|text| read_default_options(tenant, text));
+        if self.registry.set_tenant_rules(tenant, policies, defaults) {
             self.rematch(tenant);
         }
     }

@@ -1,5 +1,10 @@
 //! Bounds of policies, the spool, timers, KV, locks, streams and dead-letter changes.
 
+use std::time::Instant;
+
+use queen_types::limits::POLL_MS;
+
+use super::wait_for_counters;
 use crate::support::data_dir::DataDir;
 use crate::tenant::*;
 
@@ -192,4 +197,35 @@ fn large_stream_state_is_reset_in_several_requests() {
     }
     assert_eq!(register("new", true).expect(200)["reset"], true);
     assert_eq!(rows(), 0);
+}
+
+#[test]
+fn changing_a_grant_or_policy_reads_no_rows_of_other_tenants() {
+    const OTHERS: i64 = 1_000;
+    const CHANGES: i64 = 30;
+    let fixture = start_on(Server::start().database(), &[]);
+    let started = Instant::now();
+    fixture.database.execute(&format!(
+        "INSERT INTO queen.ephemeral_grant (tenant)
+         SELECT md5(n::text)::uuid FROM generate_series(1, {OTHERS}) AS n;
+         INSERT INTO queen.policy (tenant, name, pattern)
+         SELECT tenant, 'p', 'x' FROM queen.ephemeral_grant"
+    ));
+    for _ in 0..CHANGES {
+        let tenant = Tenant::on(&fixture.broker);
+        let policy = json!({"pattern": "x", "definition": {}});
+        tenant.request("PUT", &format!("system/grants/{}", tenant.id), "{}").expect(200);
+        tenant.request("PUT", "policies/p", policy).expect(200);
+        assert_eq!(tenant.get("policies/p")["pattern"], "x");
+    }
+
+    let mut observer = wait_for_counters(&fixture);
+    // A poll that finds a change reads every row.
+    let polls_max = started.elapsed().as_millis() as i64 / POLL_MS as i64 + 1;
+    let sql = "SELECT (seq_tup_read + idx_tup_fetch)::bigint FROM pg_stat_user_tables \
+               WHERE relname = $1";
+    for table in ["ephemeral_grant", "policy"] {
+        let rows: i64 = observer.query_one(sql, &[&table]).unwrap().get(0);
+        assert!(rows < (polls_max + 4) * (OTHERS + CHANGES), "{rows} rows of {table}");
+    }
 }

@@ -309,7 +309,7 @@ impl Shard {
         tenant: TenantId,
         bytes: u64,
     ) -> bool {
-        let shared = self.tenants.get(&self.registry, tenant).ok();
+        let shared = self.tenants.admit(&self.registry, tenant, event.now).ok();
         let changed = shared.and_then(|it| self.registry.free_memory(event.now, &it, bytes));
         self.memory_check = MemoryCheck {
             next_at: event.now.after_ms(CHECK_INTERVAL_MS),

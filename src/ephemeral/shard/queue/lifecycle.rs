@@ -139,7 +139,7 @@ impl Shard {
         if let Some(key) = self.find_promoted_queue(event, tenant, name) {
             return Ok(key);
         }
-        let shared_tenant = self.tenants.get(&self.registry, tenant)?;
+        let shared_tenant = self.tenants.admit(&self.registry, tenant, event.now)?;
         let shard = self.settings.shard;
         for queue in self.registry.make_room_for_queue(event.now, &shared_tenant, name) {
             self.refresh_everywhere(event, &queue);

@@ -99,7 +99,8 @@ export async function commit(http, writes, acks, { history = {}, onGuardFailed, 
   const select = (...ops) => writes.filter(({ op }) => ops.includes(op));
   const items = select("push").map(encodePush);
   const markers = select("once").map(encodeKv);
-  const operations = items.length ? [...acks, { type: "push", items }] : acks;
+  const operations = acks.map((ack) => ({ type: "ack", ...ack }));
+  if (items.length) operations.push({ type: "push", items });
   const kv = [...markers, ...select(...KV_WRITES, "putIfVersion", "kv").map(encodeKvInCommit)];
   const body = { operations, kv, timers: select("schedule", "cancelTimer").map(encodeTimer) };
   const canResend = markers.length > 0;
@@ -115,7 +116,7 @@ export async function commit(http, writes, acks, { history = {}, onGuardFailed, 
 }
 
 /** Describes the key or timer that is written, if there is one. Only the same one has the same text. */
-function targetOf({ op, namespace, queue, key, operation }) {
+export function targetOf({ op, namespace, queue, key, operation }) {
   const describe = (kind, name, owner) => `${kind} ${JSON.stringify(name)} of ${JSON.stringify(owner)}`;
   if (op === "schedule" || op === "cancelTimer") return describe("timer", key, queue);
   if (namespace !== undefined) return describe("key", key, namespace);

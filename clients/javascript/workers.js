@@ -7,8 +7,9 @@ import { RequestLimit, isOutage, segment } from "./http.js";
 import { checkReceived } from "./payloads.js";
 import { platform } from "./platform.js";
 import { describe, nameHandler } from "./service.js";
+import { SharedCommits } from "./shared_commits.js";
 import { discardStream, isStream } from "./streams.js";
-import { backoffMs, sleep, waitWhile, within } from "./timers.js";
+import { backoffMs, clampMs, sleep, waitWhile, within } from "./timers.js";
 import { Job, commit } from "./transactions.js";
 
 const POLL_MS = 5000;
@@ -136,7 +137,7 @@ class Worker {
     return response.finally(() => this.#problems.delete(options));
   }
 
-  /** Calls `run` with a new slot, and resolves when that is free again. */
+  /** Calls `run` with a new slot, which is free again when that has ended. */
   occupy(message, run) {
     const slot = { message, controller: new AbortController() };
     slot.freed = new Promise((resolve) => (slot.free = resolve)).then(() => {
@@ -146,7 +147,6 @@ class Worker {
     this.slots.add(slot);
     const onError = (error) => this.report(error.code, `cannot ack a job, which will run again: ${error.message}`);
     run(slot).catch(onError).then(slot.free);
-    return slot.freed;
   }
 
   /**
@@ -266,8 +266,35 @@ export class EphemeralWorker extends Worker {
   }
 }
 
-const ACK_FIELDS = ["transactionId", "partitionId", "leaseId", "consumerGroup"];
-const toAck = (message) => Object.fromEntries(ACK_FIELDS.map((name) => [name, message[name]]));
+const toAck = ({ transactionId, partitionId, leaseId, consumerGroup }) => ({
+  transactionId,
+  partitionId,
+  leaseId,
+  consumerGroup,
+});
+
+/** The lease of one pop, which is extended until its batches have ended. */
+class Lease {
+  #batches;
+  #timer;
+  #controller = null;
+
+  /** `keep(signal)` extends it. Most leases end before that has to start. */
+  constructor(batches, intervalMs, keep) {
+    this.#batches = batches;
+    const start = () => {
+      this.#controller = new AbortController();
+      keep(this.#controller.signal).catch(() => {});
+    };
+    this.#timer = setTimeout(start, clampMs(intervalMs));
+  }
+
+  endBatch() {
+    if (--this.#batches) return;
+    clearTimeout(this.#timer);
+    this.#controller?.abort();
+  }
+}
 
 /** The messages that a pop has taken from one partition are a batch, which runs in order in one slot. */
 export class DurableWorker extends Worker {
@@ -275,21 +302,40 @@ export class DurableWorker extends Worker {
   // Lease extensions do not wait behind slow commits.
   #extensionLimit = new RequestLimit(REQUESTS_MAX);
   // Failures are sent alone, because the broker treats several in one request as a failed batch.
-  #completions = new SharedAcks((acks) => this.#sendCompletions(acks));
+  #completions = new SharedAcks((completions) => this.#sendCompletions(completions));
+  #commits = new SharedCommits((writes, acks) => this.#attemptCommit(writes, acks));
+  #query = { consumerGroup: this.options.group, leaseSeconds: this.#leaseSeconds, autopilot: true };
 
   popTarget(partitions) {
-    const query = { consumerGroup: this.options.group, subscriptionMode: "all", leaseSeconds: this.#leaseSeconds };
-    return { path: `/api/v1/pop/queue/${segment(this.queue)}`, query: { ...query, partitions, autopilot: true } };
+    const query = { ...this.#query, subscriptionMode: "all", partitions };
+    return { path: `/api/v1/pop/queue/${segment(this.queue)}`, query };
   }
 
   dispatch(messages) {
-    if (!messages.length) return;
-    const batches = new Map(messages.map(({ partitionId }) => [partitionId, []]));
-    for (const message of messages) batches.get(message.partitionId).push(message);
-    const ends = [...batches.values()].map((batch) => this.occupy(batch[0], (slot) => this.#runBatch(slot, batch)));
-    const finished = new AbortController();
-    Promise.all(ends).then(() => finished.abort());
-    this.#keepLease(messages[0].leaseId, finished.signal).catch(() => {});
+    for (const batch of this.#split(messages)) this.occupy(batch.messages[0], (slot) => this.#runSlot(slot, batch));
+  }
+
+  /** Returns the `messages` of each partition, with their `lease`. */
+  #split(messages) {
+    if (!messages.length) return [];
+    const partitions = [...Map.groupBy(messages, ({ partitionId }) => partitionId).values()];
+    const keep = (signal) => this.#keepLease(messages[0].leaseId, signal);
+    const lease = new Lease(partitions.length, (1000 * this.#leaseSeconds) / 3, keep);
+    return partitions.map((messages) => ({ messages, lease }));
+  }
+
+  async #runSlot(slot, batch) {
+    let lease = null;
+    const endBatch = () => {
+      lease?.endBatch();
+      lease = null;
+    };
+    // `close` frees the slot of a handler that does not end.
+    slot.freed.then(endBatch);
+    while (batch) {
+      lease = batch.lease;
+      batch = await this.#runBatch(slot, batch.messages).finally(endBatch);
+    }
   }
 
   /** Returns a message and the rest of its batch to the queue, by default without spending a retry. */
@@ -298,7 +344,7 @@ export class DurableWorker extends Worker {
     if (this.isStopping) await this.popping;
     const ack = { ...toAck(message), ...failure };
     // The broker counts a message that is returned on its own towards `maxDeliveries`.
-    if (failure === RETRY) return this.#ack(ack, ack);
+    if (failure === RETRY) return void (await this.#ack(ack, ack));
     const [{ retryWindowMs = 0 }] = await this.#ack({ ...ack, defaultRetryLimit: RETRY_LIMIT });
     this.failures = retryWindowMs < LONG_RETRY_WINDOW_MS ? this.failures + 1 : 0;
   }
@@ -311,12 +357,14 @@ export class DurableWorker extends Worker {
   async #keepLease(id, signal) {
     const body = { seconds: this.#leaseSeconds };
     const request = { body, signal, limit: this.#extensionLimit, isRepeated: () => true };
-    do await sleep((1000 * this.#leaseSeconds) / 3, [signal]);
-    while ((await this.send("POST", `/api/v1/lease/${id}/extend`, request)).success);
+    while ((await this.send("POST", `/api/v1/lease/${id}/extend`, request)).success) {
+      await sleep((1000 * this.#leaseSeconds) / 3, [signal]);
+    }
     const reason = new QueenError("cancelled", "the lease of the job is lost");
     for (const { message, controller } of this.slots) if (message.leaseId === id) controller.abort(reason);
   }
 
+  /** Returns the slot's next batch, if the last ack has popped one. */
   async #runBatch(slot, messages) {
     const deadline = performance.now() + BATCH_TIME_MAX_MS;
     let continues = true;
@@ -332,8 +380,9 @@ export class DurableWorker extends Worker {
       if (job.signal.reason?.code === "cancelled") this.#reportLostLease(key);
       if (failure) return this.release(message, failure);
       try {
-        const isAcked = await this.#commit(job.writes, message);
+        const { isAcked, nextBatch } = await this.#commit(job.writes, message, message === messages.at(-1));
         this.failures = 0;
+        if (nextBatch) return nextBatch;
         continues = isAcked && !job.signal.aborted && performance.now() < deadline;
       } catch (error) {
         // A temporary error ends a commit only when the worker closes.
@@ -364,31 +413,53 @@ export class DurableWorker extends Worker {
     return (await this.send("POST", `/api/v1/lease/${leaseId}/extend`, { body })).success;
   }
 
-  /** Returns false if the ack is rejected. Throws if the writes are. */
-  async #commit(writes, message) {
-    const { isAcked, ...history } = writes.length ? {} : await this.#completions.send(toAck(message));
-    if (isAcked) return true;
-    // An ack that has failed in a shared request is repeated alone, so that any error is this job's own.
-    const acks = [{ type: "ack", ...toAck(message) }];
+  /** Returns `isAcked`, which is false if the ack is rejected, and any `nextBatch`. Throws if the writes are rejected. */
+  async #commit(writes, message, isLast) {
+    const ack = toAck(message);
+    const outcome = await (writes.length ? this.#commits.send(writes, ack) : this.#completions.send({ ack, isLast }));
+    if (outcome.isAcked) return outcome;
+    // After a shared request has failed, the commit is repeated alone, so that any error is this job's own.
+    const history = { unknown: outcome.unknown };
     try {
-      if (await commit(this, writes, acks, { history })) return true;
-      return this.#commit([], message); // Its once marker exists.
+      if (await commit(this, writes, [ack], { history })) return { isAcked: true };
+      return this.#commit([], message, isLast); // Its once marker exists.
     } catch (error) {
       if (error.code !== "rejected_ack") throw error;
       const key = message.transactionId;
       if (!history.unknown) this.#reportLostLease(key);
       else this.report("outcome_unknown", `outcome_unknown: job ${key} was either committed or will run again`);
-      return false;
+      return { isAcked: false };
     }
   }
 
-  /** Resolves to `isAcked` for each ack, with `unknown` as in the `history` of `Http.send`. */
-  async #sendCompletions(acknowledgments) {
-    const request = { body: { acknowledgments }, history: {} };
-    // Any of the acks may have caused an error.
-    const results = await this.send("POST", "/api/v1/ack/batch", request).catch(() => null);
-    // Success includes a no-op: the lease is still held, and an earlier attempt has completed the job.
-    return acknowledgments.map((_, index) => ({ isAcked: results?.[index]?.success, ...request.history }));
+  async #attemptCommit(writes, acks) {
+    const history = {};
+    // Any of the jobs may have caused an error.
+    const isAcked = await commit(this, writes, acks, { history, isRepeated: () => false }).catch(() => false);
+    return { isAcked, ...history };
+  }
+
+  /**
+   * Takes each `ack` with `isLast`, whether it ends its batch. The request also pops a batch for each of those slots.
+   * Resolves to `isAcked` and `nextBatch` for each, with `unknown` as in the `history` of `Http.send`.
+   */
+  async #sendCompletions(completions) {
+    const mayPop = !this.isStopping && !this.isolation.suspects.size;
+    const partitions = mayPop ? completions.filter(({ isLast }) => isLast).length : 0;
+    const request = { body: { acknowledgments: completions.map(({ ack }) => ack) }, history: {} };
+    const query = { ...this.#query, partitions };
+    const response = partitions
+      ? this.send("POST", `/api/v1/ack/next/${segment(this.queue)}`, { ...request, query })
+      : this.send("POST", "/api/v1/ack/batch", request).then((results) => ({ results }));
+    // Any of the acks may have caused an error. There are no messages unless all are accepted.
+    const { results, messages = [] } = (await response.catch(() => null)) ?? {};
+    const batches = this.#split(messages);
+    return completions.map(({ isLast }, index) => ({
+      // Success includes a no-op: the lease is still held, and an earlier attempt has completed the job.
+      isAcked: results?.[index]?.success,
+      unknown: request.history.unknown,
+      nextBatch: isLast ? batches.shift() : undefined,
+    }));
   }
 
   #reportLostLease(key) {

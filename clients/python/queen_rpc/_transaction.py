@@ -192,12 +192,12 @@ def schedule_operation(queue, payload, key, delay, partition=None, ttl=None):
 
 
 class Commit(Request):
-    """The request that applies `writes`, and with `ack` also completes a job."""
+    """The request that applies `writes`, and with `acks` also completes jobs."""
 
-    def __init__(self, writes, ack=None):
+    def __init__(self, writes, acks=()):
         self.marker_value = uuid4().hex  # Identifies the markers that an earlier attempt has stored.
-        self.has_ack = bool(ack)
-        operations = [{"type": "ack", **ack}] if ack else []
+        self.has_ack = bool(acks)
+        operations = [{"type": "ack", **ack} for ack in acks]
         markers, kv, timers = [], [], []
         for write in writes:
             match write:
@@ -221,7 +221,7 @@ class Commit(Request):
                     kv.append(write["operation"])
         self.marker_indexes = range(len(operations), len(operations) + len(markers))
         body = present(operations=operations, kv=(markers + kv) or None, timers=timers or None)
-        super().__init__("POST", f"{API}/transaction", body, is_idempotent=bool(ack or markers))
+        super().__init__("POST", f"{API}/transaction", body, is_idempotent=bool(acks or markers))
 
     def is_applied(self, response):
         """Returns False if a once marker existed. Raises the reason for any other rollback."""

@@ -7,20 +7,23 @@ durable partition, or a single ephemeral message. A *failure* is the fields of a
 import asyncio
 import concurrent.futures.thread
 from collections import OrderedDict
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
+from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from itertools import groupby
 from math import ceil, inf
+from operator import itemgetter
 from time import monotonic
 
 from ._acks import SharedAcks
 from ._handler import JobHandler, call_in_thread, check_concurrency
 from ._http import API, OUTAGE_CODES, Request, present, segment
+from ._job_threads import JobThreads
 from ._members import CLOSE_TIMEOUT_S, Consumer
 from ._protocol import ApplicationError, PermanentError, QueenError, clamp, fail, log
 from ._service import describe, ends_process
+from ._shared_commits import SharedCommits
 from ._streams import GENERATOR_TYPES
 from ._timers import backoff_s, wait_while
 from ._transaction import Commit, EphemeralJob, Job
@@ -74,6 +77,37 @@ def describe_job(job):
     return f"job {job.key!r} (partition {job.partition!r}, attempt {job.attempt})"
 
 
+def wake(future, _cause=None):
+    if not future.done():
+        future.set_result(None)
+
+
+class Lease:
+    """The lease of one pop, which is extended while a batch is inside its `with` block."""
+
+    def __init__(self, loop, interval_s, keep):
+        """`keep(lease)` is the coroutine that extends it. Most leases end before that has to start."""
+        self.is_lost = False
+        self._loop = loop
+        self._interval_s = interval_s
+        self._keep = keep
+        self._batches = 0
+        self._keeper = None  # A timer, and then a task.
+
+    def __enter__(self):
+        if not self._batches:
+            self._keeper = self._loop.call_later(self._interval_s, self._start_keeper)
+        self._batches += 1
+
+    def __exit__(self, *_exception):
+        self._batches -= 1
+        if not self._batches:
+            self._keeper.cancel()
+
+    def _start_keeper(self):
+        self._keeper = self._loop.create_task(self._keep(self))
+
+
 class Worker(Consumer):
     """A running consumer of a queue."""
 
@@ -92,9 +126,10 @@ class Worker(Consumer):
         self._timeout = timeout
         self._isolation = connection.isolation
         self._handler = JobHandler(handler)
-        self._threads = ThreadPoolExecutor(concurrency, "queen_rpc") if blocking else None
-        self._batches = set()  # Their tasks.
-        self._running = set()  # The jobs whose handler has not ended.
+        self._threads = JobThreads(connection.loop, self._concurrency) if blocking else None
+        self._batches = set()  # A task for each slot in use.
+        self._slot_freed = connection.loop.create_future()
+        self._running = {}  # The jobs whose handler has not ended, each with a future that waits for it, and its lease.
         self._abandoned = connection.loop.create_future()  # Ends at the timeout of `close`.
         self._failures = 0  # Since the last job that succeeded.
         self._problems = {}  # The last problem of each request that is being repeated.
@@ -131,7 +166,8 @@ class Worker(Consumer):
                 self._dispatch(response["messages"])
                 await asyncio.sleep(0)  # Lets the new batches register their suspects.
             while len(self._batches) >= self._concurrency:
-                await asyncio.wait(self._batches, return_when=asyncio.FIRST_COMPLETED)
+                self._slot_freed = self._connection.loop.create_future()
+                await self._slot_freed
             if self._failures > FAILURES_WITHOUT_DELAY:
                 await asyncio.sleep(backoff_s(self._failures - FAILURES_WITHOUT_DELAY))
             await self._isolation.wait_for_suspects()
@@ -169,35 +205,42 @@ class Worker(Consumer):
             self._problems.pop(request, None)
 
     def _start_batch(self, coroutine):
-        async def run():
-            try:
-                await coroutine
-            except QueenError as error:
-                log.warning("%r: cannot ack a job, which will run again: %s", self._queue, error)
-
-        task = asyncio.create_task(run())
+        task = self._connection.loop.create_task(coroutine)
         self._batches.add(task)
-        task.add_done_callback(self._batches.discard)
-        return task
+        task.add_done_callback(self._end_batch)
 
-    async def _handle(self, job, *interruptions):
-        """Returns the job's failure, or None. Cancels the job at its timeout, or if one of the futures ends first."""
-        self._running.add(job)
-        task = asyncio.create_task(self._call_handler(job))
-        ends = [task, self._abandoned, *interruptions]
-        ended, _ = await asyncio.wait(ends, timeout=self._timeout, return_when=asyncio.FIRST_COMPLETED)
+    def _end_batch(self, task):
+        self._batches.remove(task)
+        wake(self._slot_freed)
+        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+            trace = None if isinstance(error, QueenError) else error
+            log.warning("%r: cannot ack a job, which will run again: %s", self._queue, error, exc_info=trace)
+
+    async def _handle(self, job, lease=None):
+        """Returns the job's failure, or None. Cancels the job at its timeout, or if its lease is lost."""
+        loop = self._connection.loop
+        # This costs a fraction of `asyncio.wait`.
+        ended = loop.create_future()
+        self._running[job] = ended, lease
+        task = loop.create_task(self._call_handler(job))
+        task.add_done_callback(partial(wake, ended))
+        timer = self._timeout and loop.call_later(self._timeout, wake, ended)
+        if not (self._abandoned.done() or (lease and lease.is_lost)):
+            await ended
+        if timer:
+            timer.cancel()
         if job.cancelled or self._abandoned.done():
             failure = RETRY
         elif task.done():
             failure = task.result()
-        elif ended:
+        elif lease and lease.is_lost:
             log.warning(LEASE_LOST, self._queue, job.key)
             failure = RETRY
         else:
             failure = self._report_failure(job, TimeoutError(f"the handler timed out after {self._timeout:g} s"))
         if not task.done():
             await self._cancel(job, task)
-        self._running.remove(job)
+        del self._running[job]
         if failure is not RETRY and not task.done():  # Its lease gives the process time to exit.
             raise QueenError("closed", f"the handler of {describe_job(job)} has not stopped")
         return failure
@@ -237,9 +280,8 @@ class Worker(Consumer):
             job._is_closed = True
 
     def _start_in_thread(self, job):
-        run = self._connection.loop.run_in_executor
         try:
-            return run(self._threads, copy_context().run, call_in_thread, self._handler.call, job)
+            return self._threads.run(partial(copy_context().run, call_in_thread, self._handler.call, job))
         except RuntimeError:
             # While the interpreter waits for the running handlers, every further job would fail.
             # No public flag shows this, and the main thread still counts as alive.
@@ -265,11 +307,13 @@ class Worker(Consumer):
         if self._batches:
             log.warning("%r: close timed out; unfinished jobs: %d", self._queue, len(self._batches))
         self._abandoned.set_result(None)
+        for ended, _ in self._running.values():
+            wake(ended)
         await wait_while(lambda: self._batches, monotonic() + RELEASE_TIMEOUT_S)
         for task in self._batches:
             task.cancel()
         if self._threads:
-            self._threads.shutdown(wait=False)
+            self._threads.close()
 
 
 class EphemeralWorker(Worker):
@@ -330,28 +374,43 @@ class DurableWorker(Worker):
         if not 0 < lease < inf:
             raise ValueError("lease must be a positive number of seconds")
         self._lease_s = ceil(lease)
+        self._query = {"consumerGroup": group, "leaseSeconds": self._lease_s, "autopilot": True}
+        self._next_target = Request("POST", f"{API}/ack/next/{segment(queue)}", query=self._query).target
         # Failures are sent alone, because the broker treats several in one request as a failed batch.
         self._completions = SharedAcks(self._send_completions)
+        self._commits = SharedCommits(connection.loop, lambda commit: self._send(commit, lambda _: False))
         super().__init__(connection, queue, handler, concurrency, group, blocking, timeout)
 
     def _pop_request(self, slots, wait):
-        query = {"consumerGroup": self._group, "subscriptionMode": "all", "leaseSeconds": self._lease_s}
-        query |= {"partitions": slots, "autopilot": True}
+        query = self._query | {"subscriptionMode": "all", "partitions": slots}
         return Request("GET", f"{API}/pop/queue/{segment(self._queue)}", query=query, is_idempotent=True, wait=wait)
 
     def _dispatch(self, messages):
-        lease = asyncio.create_task(self._keep_lease(messages[0]["leaseId"]))
-        partitions = groupby(messages, lambda message: message["partitionId"])
-        batches = [self._start_batch(self._run_batch(list(batch), lease)) for _, batch in partitions]
-        asyncio.gather(*batches, return_exceptions=True).add_done_callback(lambda _: lease.cancel())
+        for batch in self._split(messages):
+            self._start_batch(self._run_slot(batch))
 
-    async def _keep_lease(self, lease_id):
+    def _split(self, messages):
+        """Yields the messages of each partition, with their lease."""
+        if messages:
+            lease = Lease(self._connection.loop, self._lease_s / 3, partial(self._keep_lease, messages[0]["leaseId"]))
+            for _, batch in groupby(messages, itemgetter("partitionId")):
+                yield list(batch), lease
+
+    async def _run_slot(self, batch):
+        while batch:
+            messages, lease = batch
+            with lease:
+                batch = await self._run_batch(messages, lease)
+
+    async def _keep_lease(self, lease_id, lease):
         """Returns when the lease is lost. Only the broker knows that, because leases can outlast an outage."""
-        is_held = True
         with suppress(QueenError):  # The client is closing.
-            while is_held:
+            while await self._extend(lease_id, lambda _: True):
                 await asyncio.sleep(self._lease_s / 3)
-                is_held = await self._extend(lease_id, lambda _: True)
+        lease.is_lost = True
+        for ended, own_lease in self._running.values():
+            if own_lease is lease:
+                wake(ended)
 
     async def _extend(self, lease_id, should_repeat=is_temporary, **fields):
         """Returns whether the lease is still held."""
@@ -360,10 +419,11 @@ class DurableWorker(Worker):
         return (await self._send(request, should_repeat, self._lease_request_limit))["success"]
 
     async def _run_batch(self, messages, lease):
+        """Returns the slot's next batch, if the last ack has popped one."""
         deadline, is_acked = monotonic() + BATCH_TIME_MAX_S, True
         for message in messages:
             ack = {name: message[name] for name in ("transactionId", "partitionId", "leaseId", "consumerGroup")}
-            if self._closing or lease.done() or not is_acked or monotonic() > deadline:
+            if self._closing or lease.is_lost or not is_acked or monotonic() > deadline:
                 return await self._release(ack)
             job = Job(message["data"], partition=message["partition"], key=ack["transactionId"])
             job.subject = message.get("producerSub")
@@ -378,7 +438,7 @@ class DurableWorker(Worker):
                 return await self._release(ack)
             if not failure:
                 try:
-                    is_acked = await self._commit(job.writes, ack)
+                    is_acked, next_batch = await self._commit(job.writes, ack, is_last=message is messages[-1])
                     self._failures = 0
                 except Exception as error:
                     if isinstance(error, QueenError) and is_temporary(error):  # The worker is closing.
@@ -386,6 +446,7 @@ class DurableWorker(Worker):
                     failure = self._report_failure(job, error)
             if failure:  # This also releases the rest of the batch.
                 return await self._fail(ack | failure)
+        return next_batch
 
     async def _attempt(self, job, ack, lease, expired_leases):
         """Like `_handle`, but a suspect runs alone. Meanwhile, other jobs are left to other clients."""
@@ -394,7 +455,7 @@ class DurableWorker(Worker):
             log.warning("%r: %s must run alone: its lease has expired repeatedly", self._queue, describe_job(job))
         elif self._isolation.suspects:
             return RETRY
-        if not await self._isolation.enter(job, lambda: self._closing or lease.done(), is_suspect):
+        if not await self._isolation.enter(job, lambda: self._closing or lease.is_lost, is_suspect):
             return RETRY
         if not is_suspect:
             return await self._handle(job, lease)
@@ -412,30 +473,45 @@ class DurableWorker(Worker):
         [result] = await self._ack([ack | {"defaultRetryLimit": RETRY_LIMIT}])
         self._failures = self._failures + 1 if result.get("retryWindowMs", 0) < LONG_RETRY_WINDOW_MS else 0
 
-    async def _commit(self, writes, ack):
-        """Returns False if the ack is rejected. Raises an error if the writes are."""
-        is_acked, may_have_run = (False, False) if writes else await self._completions.send(ack)
+    async def _commit(self, writes, ack, is_last):
+        """Returns whether the ack is accepted, and the next batch or None. Raises an error if the writes are rejected."""
+        if writes:
+            is_acked, may_have_run = await self._commits.send(writes, ack)
+            next_batch = None
+        else:
+            is_acked, may_have_run, next_batch = await self._completions.send((ack, is_last))
         if is_acked:
-            return True
-        # An ack that has failed in a shared request is repeated alone, so that any error is this job's own.
-        commit = Commit(writes, ack)
+            return True, next_batch
+        # After a shared request has failed, the commit is repeated alone, so that any error is this job's own.
+        commit = Commit(writes, [ack])
         commit.may_have_run = may_have_run
         response = await self._send(commit)
         if response.get("reason") == "rejected_ack":
             log.warning(OUTCOME_UNKNOWN if commit.may_have_run else LEASE_LOST, self._queue, ack["transactionId"])
-            return False
+            return False, None
         if commit.is_applied(response):
-            return True
-        return await self._commit([], ack)  # Its once marker exists.
+            return True, None
+        return await self._commit([], ack, is_last)  # Its once marker exists.
 
-    async def _send_completions(self, acks):
-        """Returns for each ack whether it has succeeded, and whether an attempt with an unknown outcome was made."""
-        request = Request("POST", f"{API}/ack/batch", {"acknowledgments": acks}, is_idempotent=True)
-        accepted = set()
+    async def _send_completions(self, completions):
+        """Takes each ack with whether it ends its batch. The request also pops a batch for each of those slots.
+
+        Returns for each whether it has succeeded, whether an attempt had an unknown outcome, and the next batch.
+        """
+        slots = 0 if self._closing or self._isolation.suspects else sum(is_last for _, is_last in completions)
+        target = f"{self._next_target}&partitions={slots}" if slots else f"{API}/ack/batch"
+        request = Request("POST", target, {"acknowledgments": [ack for ack, _ in completions]}, is_idempotent=True)
+        accepted, messages = set(), []
         with suppress(Exception):  # Any of the acks may have caused it.
+            response = await self._send(request)
+            results, messages = (response["results"], response["messages"]) if slots else (response, [])
             # This includes a no-op: the lease is still held, and an earlier attempt has completed the job.
-            accepted = {result["index"] for result in await self._send(request) if result["success"]}
-        return [(index in accepted, request.may_have_run) for index in range(len(acks))]
+            accepted = {result["index"] for result in results if result["success"]}
+        batches = self._split(messages)  # There are none unless all acks are accepted.
+        return [
+            (index in accepted, request.may_have_run, next(batches, None) if is_last else None)
+            for index, (_, is_last) in enumerate(completions)
+        ]
 
     async def _release(self, ack):
         """Returns a message and the rest of its batch to the queue, without spending a retry."""

@@ -1,4 +1,4 @@
-"""Runs jobs that do nothing, and then closes. Arguments: asyncio|threads URL QUEUE COUNT."""
+"""Runs jobs that make the writes in their payload, and then closes. Arguments: asyncio|threads URL QUEUE COUNT."""
 
 import asyncio
 import itertools
@@ -12,7 +12,9 @@ numbers = itertools.count(1)
 all_started = threading.Event()
 
 
-def handler(_job):
+def handler(job):
+    for method, arguments, options in job.payload:
+        getattr(job, method)(*arguments, **options)
     if next(numbers) == int(count):
         all_started.set()
 

@@ -1,12 +1,11 @@
-"""Jobs without writes, whose acks share requests, and the limit of the other requests of a worker."""
+"""Jobs whose acks and writes share requests, and the limit of the other requests of a worker."""
 
 import subprocess
 import sys
-from contextlib import closing
 
 import pytest
 from remote import HERE, NODE, Writes
-from servers import LONG, Proxy, eventually
+from servers import LONG, eventually
 from test_workers import LONG_LEASE, assert_completed, start_batch, wait_for_requests
 
 WORKER_REQUESTS_MAX = 64
@@ -36,15 +35,60 @@ def finish_behind_held_ack(proxy, first, *others):
     first.client.http("GET", "/livez", None, timeout=LONG)
 
 
-@pytest.mark.parametrize("library", BACKLOG_WORKERS)
-def test_backlog_takes_few_requests_per_job(broker, queue, library):
-    jobs = 2000
-    # As with hashed partitions, each job also needs a pop.
-    broker.api("POST", "push", {"items": [{"queue": queue, "partition": str(n), "payload": n} for n in range(jobs)]})
-    with closing(Proxy(broker)) as proxy:
-        subprocess.run([*BACKLOG_WORKERS[library], proxy.url, queue, str(jobs)], check=True, timeout=LONG)
-    assert broker.depth(queue)["pending"] == 0
-    assert len(proxy.requests) <= 0.15 * jobs
+@pytest.fixture(params=BACKLOG_WORKERS)
+def run_backlog(request, broker, proxy, queue):
+    """Runs a job for each of the given `Writes`."""
+
+    def run(jobs):
+        # As with hashed partitions, each job also needs a pop.
+        items = [{"queue": queue, "partition": str(n), "payload": writes} for n, writes in enumerate(jobs)]
+        broker.api("POST", "push", {"items": items})
+        subprocess.run([*BACKLOG_WORKERS[request.param], proxy.url, queue, str(len(jobs))], check=True, timeout=LONG)
+        assert broker.depth(queue)["pending"] == 0
+
+    return run
+
+
+def test_backlog_takes_few_requests_per_job(run_backlog, proxy):
+    run_backlog([Writes()] * 2000)
+    assert len(proxy.requests) <= 0.15 * 2000
+
+
+def test_jobs_with_writes_share_commits_and_apply_once_if_one_is_not_confirmed(run_backlog, broker, proxy, name):
+    broker.configure(name, dedupWindowSeconds=0)
+    proxy.lose_response("/transaction", containing=b'"index":3')
+    run_backlog([Writes().push(name, n, partition="p").delete(name, str(n)) for n in range(1000)])
+    assert sorted(broker.stored(name, "p")) == list(range(1000))
+    assert len(proxy.requests) <= 0.5 * 1000
+
+
+def test_jobs_that_end_together_get_the_outcome_of_their_own_writes(run_backlog, broker, queue, name):
+    def logged(number):
+        return Writes().push(name, number, partition="log")
+
+    # No other write fails beside these, so only the library can keep a pair apart.
+    pairs = [Writes().push(name, n // 2, partition="pairs", key=str(n // 2)) for n in range(150)]
+    counted = [logged("counted").incr(name, "count", ttl=3600)] * 10
+    marked = [logged("marked").once(name, "marker", ttl=3600)] * 10
+    invalid = [logged("invalid").delete("NOT VALID", "key"), logged("valid")] * 5
+    run_backlog(pairs + counted + marked + invalid)
+    assert sorted(broker.stored(name, "pairs")) == list(range(75))
+    assert sorted(broker.stored(name, "log")) == ["counted"] * 10 + ["marked"] + ["valid"] * 5
+    assert broker.value(name, "count") == 10
+    assert len(broker.dead_letters(queue)) == 75 + 5
+
+
+def test_last_ack_of_a_batch_pops_the_next_whose_lease_is_extended(client, broker, proxy, queue):
+    broker.push(queue, 1, partition="a")
+    client.work(queue, concurrency=1, lease=3)
+    first = client.expect_job(1)
+    broker.push(queue, 2, partition="b")
+    proxy.blocked = "/pop/"
+    first.finish()
+    second = client.expect_job(2)
+    wait_for_requests(proxy, "/extend", 1)
+    second.finish()
+    assert_completed(broker, queue)
 
 
 def test_each_job_gets_the_result_of_its_own_ack(client, broker, proxy, queue):
@@ -115,8 +159,10 @@ def test_requests_that_are_not_shared_are_limited(client, broker, proxy, name):
     client.work(name, concurrency=count, lease=4)
     jobs = [client.next_job() for _ in range(count)]
     proxy.held = "/ack|/transaction"
+    # A job with a raw operation commits alone.
+    writes = Writes().push(f"{name}-results", 1).kv({"op": "get", "ns": name, "key": "key"})
     for job in jobs:
-        job.finish(Writes().push(f"{name}-results", 1), error="declined" if job.payload % 2 else None)
+        job.finish(writes, error="declined" if job.payload % 2 else None)
     eventually(lambda: proxy.count(proxy.held) >= WORKER_REQUESTS_MAX)
     wait_for_requests(proxy, "/extend", 1)
     sent = proxy.count(proxy.held)

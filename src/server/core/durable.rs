@@ -70,8 +70,10 @@ impl ShardCore {
         }
         let is_long_poll = command.is_long_poll();
         let engine = self.engine.as_ref().expect("the engine is running");
-        let may_search =
-            matches!(command, Command::Ack(_) | Command::Replay(_) | Command::Admin(_));
+        let may_search = matches!(
+            command,
+            Command::Ack(_) | Command::AckAndPop { .. } | Command::Replay(_) | Command::Admin(_)
+        );
         let cancellation = may_search.then(Arc::<Cancellation>::default);
         let pending = PendingDurable {
             cancellation: cancellation.clone(),

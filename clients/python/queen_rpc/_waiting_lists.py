@@ -30,6 +30,10 @@ FEW_CALLS = 64
 # backlog of 10,000 calls.
 MANY_CALLS = 4096
 PROBE_INTERVAL_MAX_S = 0.25
+# Under a high limit, this share of it is released at once, so that the calls share a write.
+RELEASE_DIVISOR = 128
+# A ticket is a due time in microseconds, followed by a serial number of this many bits. A heap of tuples is slower.
+SERIAL_BITS = 40
 
 
 class WaitingList:
@@ -37,8 +41,9 @@ class WaitingList:
         self.calls: dict[int, Call] = {}  # By ticket.
         self._name = name
         self._started = started
-        self._order: list[tuple[float, int]] = []  # A heap of due times and tickets, some of them removed.
-        self._tickets = count(1)
+        self._order: list[int] = []  # A heap of tickets, some of them removed.
+        self._serials = count(1)
+        self._vacancies = 0  # The ended calls that have yet to release one.
         self._limit: float = FEW_CALLS
         self._backoffs = backoffs
         self._was_rejected = False  # Since the last probe.
@@ -46,10 +51,11 @@ class WaitingList:
         self._probe_at = inf
 
     def add(self, call: "Call", due_at: float) -> None:
-        call.ticket = next(self._tickets)
+        call.ticket = (int(due_at * 1e6) << SERIAL_BITS) + next(self._serials)
         self.calls[call.ticket] = call
-        heappush(self._order, (due_at, call.ticket))
+        heappush(self._order, call.ticket)
         self._limit = max(self._sent() / 2, FEW_CALLS)
+        self._vacancies = 0
         self._was_rejected = True
         if due_at < self._probe_at:
             self._schedule_probe()
@@ -58,10 +64,16 @@ class WaitingList:
         if call.ticket:
             del self.calls[call.ticket]
             if len(self._order) > 2 * len(self.calls):
-                self._order = [entry for entry in self._order if entry[1] in self.calls]
+                self._order = list(self.calls)
                 heapify(self._order)
-        elif self._sent() < self._limit or self._next_due_at() <= monotonic():
+        elif self._next_due_at() <= monotonic():
             self._release()
+        elif self._sent() + self._vacancies < self._limit:
+            self._vacancies += 1
+            if self._vacancies > self._limit // RELEASE_DIVISOR:
+                vacancies, self._vacancies = self._vacancies, 0
+                for _ in range(vacancies):
+                    self._release()
 
     def release_all(self) -> None:
         while self.calls:
@@ -76,6 +88,7 @@ class WaitingList:
             self._limit = max(min(2 * self._limit, MANY_CALLS), self._limit + FEW_CALLS)
         due_left = FEW_CALLS if self._was_rejected else inf
         self._was_rejected = False
+        self._vacancies = 0
         self._backoffs += 1
         self._probe_at = inf
         while self.calls and self._sent() < self._limit:
@@ -91,13 +104,13 @@ class WaitingList:
         return self._started[self._name] - len(self.calls)
 
     def _next_due_at(self) -> float:
-        while self._order and self._order[0][1] not in self.calls:
+        while self._order and self._order[0] not in self.calls:
             heappop(self._order)
-        return self._order[0][0] if self._order else inf
+        return (self._order[0] >> SERIAL_BITS) / 1e6 if self._order else inf
 
     def _release(self) -> None:
         while self._order:
-            if call := self.calls.pop(heappop(self._order)[1], None):
+            if call := self.calls.pop(heappop(self._order), None):
                 call.ticket = 0
                 call.resubmit()
                 return

@@ -3,7 +3,7 @@
 use std::io;
 
 use serde::Deserialize;
-use serde_json::{Value, json, value::RawValue};
+use serde_json::{json, value::RawValue};
 
 use crate::websocket::{Reader, Writer, malformed};
 use crate::{Error, HandlerError, json};
@@ -92,14 +92,18 @@ impl Frame {
             REPLY => Ok(self.content),
             ERROR => Err(Error::Handler(handler_error(self.content)?)),
             FAILURE => {
-                let details: Value =
+                let Failure { error } =
                     serde_json::from_slice(&self.content.payload).unwrap_or_default();
-                let message = details["error"].as_str().unwrap_or_default().to_owned();
-                Err(Error::of_broker(self.header.value as u16, self.content.name, message))
+                Err(Error::of_broker(self.header.value as u16, self.content.name, error))
             }
             _ => Err(Error::OutcomeUnknown("the call has ended without a reply".to_owned())),
         }
     }
+}
+
+#[derive(Default, Deserialize)]
+struct Failure {
+    error: String,
 }
 
 fn handler_error(Content { name, payload, .. }: Content) -> Result<HandlerError, Error> {

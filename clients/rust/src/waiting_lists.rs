@@ -25,6 +25,8 @@ const FEW_CALLS: usize = 64;
 /// Each probe doubles a lower limit. A higher one grows slowly, so that a batch leaves room in the
 /// default backlog of 10,000 calls.
 const MANY_CALLS: usize = 4096;
+/// Under a high limit, this share of it is released at once, so that the calls share a write.
+const RELEASE_DIVISOR: usize = 128;
 const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
@@ -53,6 +55,8 @@ struct WaitingList {
     last_ticket: u64,
     sent: usize,
     limit: usize,
+    /// The ended calls that have yet to release one.
+    vacancies: usize,
     backoffs: u32,
     /// Since the last probe.
     was_rejected: bool,
@@ -68,6 +72,7 @@ impl WaitingList {
         self.last_ticket += 1;
         self.calls.insert((call.due_at, self.last_ticket), sender);
         self.limit = FEW_CALLS.max(self.sent / 2);
+        self.vacancies = 0;
         self.was_rejected = true;
         if self.probe_at.is_none_or(|probe_at| call.due_at < probe_at) {
             self.schedule_probe(now);
@@ -87,7 +92,20 @@ impl WaitingList {
         false
     }
 
+    fn on_ended(&mut self) {
+        if self.release(|due_at| due_at <= Instant::now()) {
+            return;
+        }
+        self.vacancies += usize::from(self.sent + self.vacancies < self.limit);
+        if self.vacancies > self.limit / RELEASE_DIVISOR {
+            for _ in 0..mem::take(&mut self.vacancies) {
+                self.release(|_| true);
+            }
+        }
+    }
+
     fn probe(&mut self, now: Instant) {
+        self.vacancies = 0;
         let was_rejected = mem::take(&mut self.was_rejected);
         if !was_rejected && self.sent <= self.limit {
             self.limit = MANY_CALLS.min(2 * self.limit).max(self.limit + FEW_CALLS);
@@ -152,10 +170,7 @@ impl WaitingLists {
     }
 
     pub(crate) fn on_ended(&mut self, service: ServiceKey) {
-        self.remove_sent(service, |list| {
-            let has_room = list.sent < list.limit;
-            list.release(|due_at| has_room || due_at <= Instant::now());
-        });
+        self.remove_sent(service, WaitingList::on_ended);
     }
 
     pub(crate) fn on_rejected(&mut self, service: ServiceKey) {
@@ -247,6 +262,16 @@ mod tests {
         probe(&mut lists);
         probe(&mut lists);
         assert_eq!(released(&batch), FEW_CALLS);
+    }
+
+    #[test]
+    fn calls_are_released_in_groups_under_a_high_limit() {
+        let mut lists = WaitingLists::default();
+        let batch = reject(&mut lists, ("q", 10_000), 100, HOUR);
+        (0..5039).for_each(|_| lists.on_ended(ServiceKey::new("q")));
+        assert_eq!(released(&batch), 0);
+        lists.on_ended(ServiceKey::new("q"));
+        assert_eq!(released(&batch), 40);
     }
 
     #[test]

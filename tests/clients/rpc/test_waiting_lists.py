@@ -154,6 +154,22 @@ def test_all_due_calls_are_sent_once_the_rejections_stop():
     assert released_by_probes(CAPACITY, 1000, monotonic(), 2) == [64, 1000]
 
 
+def test_calls_are_released_in_groups_under_a_high_limit():
+    async def main():
+        started = Counter({b"q": 11_000})
+        calls = WaitingList(b"q", started, 0)
+        for _ in range(1000):
+            calls.add(SimpleNamespace(resubmit=lambda: None), monotonic() + HOURS)
+        left = []
+        for _ in range(5000 + 80):
+            started[b"q"] -= 1
+            calls.on_ended(SimpleNamespace(ticket=0))
+            left.append(len(calls.calls))
+        return set(left)
+
+    assert asyncio.run(main()) == {1000, 960, 920}
+
+
 @pytest.mark.parametrize("name", ["timers", "probes", "growth", "order", "ending"])
 def test_javascript(queen_url, name):
     script = Path(__file__).with_name("waiting_lists.mjs")

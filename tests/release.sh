@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the checks that only a release needs: the packages, installation from git, Schemathesis, hostile clients,
-# browsers, load balancers, every workload of bench/compare at a tiny size, network faults, upgrades, and glommio.
+# browsers, load balancers, bench/compare and bench/scale at a tiny size, network faults, upgrades, and glommio.
 #
 #   bash tests/release.sh [OLD_BROKER [OLD_SOURCES]]
 #
@@ -65,6 +65,7 @@ step "every setup, on the release broker" test_every_setup
 step "hostile clients" tests/clients/.venv/bin/python -B tests/hostile/check.py "$target_dir/release/queen" --seconds 5
 step "comparisons and scaling" bash bench/compare/run.sh --tiny --broker "$debug_broker" \
   --data-dir "$(fast_temp_dir)" --out "$target_dir/bench-smoke"
+step "every feature at two sizes" bash bench/scale/run.sh --tiny --broker "$target_dir/release/queen"
 if as_root unshare --net --pid --fork --mount-proc true; then
   step "faults of one broker" bash bench/faults/run.sh --broker "$target_dir/release/queen" --jobs 3
 else

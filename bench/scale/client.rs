@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 const CONCURRENCY: usize = 16;
-const LONG: Duration = Duration::from_secs(600);
+const LONG: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Deserialize, Serialize)]
 struct Item {

@@ -30,10 +30,15 @@ WITH owner AS (
   WHERE part.queue_id = (TABLE owner)
 ), marked AS (
   -- An empty `expired` decodes as ExpiredOffsets without holes or deferred messages.
+  -- This repeats the lookup of `newest`. A join with `target` that was planned while the table was small
+  -- would be a nested loop, which compares every partition with every other.
   UPDATE queen.durable_partition AS part
-  SET expired_before = target.next_offset, expired = '', positions = NULL, holes = NULL,
-      purged_before = target.next_offset
-  FROM target WHERE part.id = target.id AND part.queue_id = (TABLE owner)
+  SET expired = '', positions = NULL, holes = NULL, (expired_before, purged_before) = (
+    SELECT base_offset + count, base_offset + count FROM queen.durable_segment
+    WHERE partition_id = part.id AND created_us <= $3 ORDER BY base_offset DESC LIMIT 1
+  )
+  WHERE part.queue_id = (TABLE owner)
+    AND EXISTS (SELECT FROM queen.durable_segment WHERE partition_id = part.id AND created_us <= $3 OFFSET 0)
 ), moved AS (
   INSERT INTO queen.durable_cursor AS stored (group_id, partition_id, committed, batch_end)
   SELECT groups.id, target.id, target.next_offset, target.next_offset FROM groups CROSS JOIN target

@@ -4,8 +4,11 @@
 -- message has 8 bytes in `hashes`.
 WITH owner AS (
   SELECT queue.name, coalesce((queue.options::jsonb ->> 'dedup_window_s')::bigint, 0) AS window_s
-  FROM queen.durable_queue AS queue
-  WHERE queue.tenant = $1 AND queue.id = (SELECT queue_id FROM queen.durable_partition WHERE id = $2)
+  FROM (
+    -- Without OFFSET 0, the planner could scan all queues of the tenant.
+    SELECT * FROM queen.durable_queue WHERE id = (SELECT queue_id FROM queen.durable_partition WHERE id = $2) OFFSET 0
+  ) AS queue
+  WHERE queue.tenant = $1
 )
 SELECT found.message_offset
 FROM (

@@ -1,8 +1,8 @@
 -- Inserts a trace with its names ($9). Returns no row if tenant $1 has no partition $2.
 WITH part AS (
   SELECT stored.id, stored.queue_id FROM queen.durable_partition AS stored
-  JOIN queen.durable_queue AS owner ON owner.id = stored.queue_id AND owner.tenant = $1
-  WHERE stored.id = $2
+  -- With a join, the planner could scan all queues of the tenant.
+  WHERE stored.id = $2 AND (SELECT tenant FROM queen.durable_queue WHERE id = stored.queue_id) = $1
 ), inserted AS (
   INSERT INTO queen.trace (
     queue_id, partition_id, transaction_id, message_offset, group_name, worker, event, data, created_us

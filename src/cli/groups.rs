@@ -179,7 +179,15 @@ impl Blocker {
     /// Finds the only stuck message or, if there is none, the only one that has failed. With
     /// `accepts_healthy`, any other message qualifies.
     fn find(client: &Client, args: &BlockerArgs, accepts_healthy: bool) -> CliResult<Blocker> {
-        lookup::require_durable_queue(client, &args.queue)?;
+        let found = Blocker::select(client, args, accepts_healthy);
+        // This only improves the error, and it counts the partitions of the queue.
+        if let Err(CliError::NotFound(_)) = found {
+            lookup::require_durable_queue(client, &args.queue)?;
+        }
+        found
+    }
+
+    fn select(client: &Client, args: &BlockerArgs, accepts_healthy: bool) -> CliResult<Blocker> {
         let path = client.group_path(&args.queue, &args.group);
         let query = filter("partition", args.partition.clone());
         let Blockers { mut blockers } = client.get(&format!("{path}/blockers?{query}"))?;

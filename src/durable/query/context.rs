@@ -84,6 +84,13 @@ impl QueryContext<'_> {
         Ok(rows)
     }
 
+    /// Lets the query's later statements reuse their plans. This suits lookups that take less time
+    /// than planning them, if one plan fits all parameters and all sizes of the tables.
+    pub(crate) fn reuse_plans(&mut self) -> QueryResult<()> {
+        let sql = "SELECT set_config('plan_cache_mode', 'force_generic_plan', true)";
+        self.query(sql, &[]).map(drop)
+    }
+
     /// Lets `encode` append each row to `out` as it arrives, so that no row is held. `out` counts
     /// against the response budget, but `encode` must limit its size.
     pub(crate) fn encode_rows(

@@ -91,6 +91,9 @@ pub fn blockers(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         if !path.exists(context)? {
             return Ok(no_such_group());
         }
+        if partition.is_some() {
+            context.reuse_plans()?;
+        }
         let rows = context.query(
             include_str!("../sql/blockers.sql"),
             &[&context.tenant_uuid(), &path.group, &path.queue, &partition, &BLOCKERS_MAX],

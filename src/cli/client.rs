@@ -112,13 +112,14 @@ impl Client {
         let mut after = None::<String>;
         loop {
             let page = fetch(after.as_deref())?;
-            rows.add(json::at(&page, &format!("/{key}")))?;
-            after = json::decode(&page, "/nextAfter").or_else(|| json::decode(&page, "/next"));
+            let page = json::Object::new(&page);
+            rows.add(page.at(&format!("/{key}")))?;
+            after = page.decode("/nextAfter").or_else(|| page.decode("/next"));
             if after.is_some() {
                 continue;
             }
             rows.finish()?;
-            if json::decode::<u64>(&page, "/nextOffset").is_some() {
+            if page.decode::<u64>("/nextOffset").is_some() {
                 return Err(CliError::Failed(
                     "the listing is incomplete: the broker has more rows, but gave no cursor for \
                      them; upgrade the broker"

@@ -26,6 +26,28 @@ pub(super) fn decode<'a, T: Deserialize<'a>>(json: &'a RawValue, pointer: &str) 
     serde_json::from_str(at(json, pointer).get()).ok()
 }
 
+/// An object that is split once. [`at`] scans the whole text for each member that is read.
+pub(super) struct Object<'a>(BTreeMap<String, &'a RawValue>);
+
+impl<'a> Object<'a> {
+    /// Any other value has no members.
+    pub(super) fn new(json: &'a RawValue) -> Object<'a> {
+        Object(members(json).unwrap_or_default())
+    }
+
+    /// Like [`at`], for a pointer that is not empty.
+    pub(super) fn at(&self, pointer: &str) -> &'a RawValue {
+        let path = pointer.trim_start_matches('/');
+        let (name, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
+        self.0.get(name).map_or(RawValue::NULL, |member| at(member, rest))
+    }
+
+    /// Like [`decode`].
+    pub(super) fn decode<T: Deserialize<'a>>(&self, pointer: &str) -> Option<T> {
+        decode(self.at(pointer), "")
+    }
+}
+
 pub(super) fn elements(array: &serde_json::Value) -> &[serde_json::Value] {
     array.as_array().map_or(&[], Vec::as_slice)
 }

@@ -94,20 +94,17 @@ impl<'a> Rows<'a> {
     /// Adds the elements of a JSON array.
     pub(super) fn add(&mut self, array: &RawValue) -> CliResult {
         let rows: Vec<&RawValue> = serde_json::from_str(array.get())?;
-        for row in &rows {
-            let is_partial = json::decode(row, "/partial") == Some(true);
+        let Some(table) = &mut self.table else { return rows.into_iter().try_for_each(json_line) };
+        for row in rows.into_iter().map(json::Object::new) {
+            let is_partial = row.decode("/partial") == Some(true);
             if !is_partial {
-                self.sample_age_s = self.sample_age_s.max(json::decode(row, "/statsAge"));
+                self.sample_age_s = self.sample_age_s.max(row.decode("/statsAge"));
             }
-            let cells = self.columns.iter().map(|&(heading, pointer)| {
-                let uncounted = uncounted_cell(heading).filter(|_| is_partial);
-                let text = uncounted.unwrap_or_else(|| cell(json::at(row, pointer)));
+            table.add_row(self.columns.iter().map(|&(heading, pointer)| {
+                let uncounted = is_partial.then(|| uncounted_cell(heading)).flatten();
+                let text = uncounted.unwrap_or_else(|| cell(row.at(pointer)));
                 if heading == "GROUP" { group_label(text) } else { text }
-            });
-            match &mut self.table {
-                Some(table) => _ = table.add_row(cells),
-                None => json_line(row)?,
-            }
+            }));
         }
         Ok(())
     }

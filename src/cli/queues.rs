@@ -1,6 +1,7 @@
 //! The commands that list, show, configure and purge queues, and show a consumer group.
 
 use std::collections::{HashMap, HashSet};
+use std::mem;
 
 use clap::Args;
 use serde_json::value::to_raw_value;
@@ -113,10 +114,10 @@ fn list_all(client: &Client, args: &ListArgs) -> CliResult {
     let mut empty_implicit = Vec::new();
     let mut next_path = Some(path.clone());
     while let Some(page_path) = next_path {
-        let page: Value = client.get(&page_path)?;
+        let mut page: Value = client.get(&page_path)?;
         next_path =
             page["nextAfter"].as_str().map(|after| format!("{path}&after={}", escape(after)));
-        let mut queues = elements(&page["queues"]).to_vec();
+        let mut queues = page["queues"].as_array_mut().map(mem::take).unwrap_or_default();
         queues.retain(|queue| queue["partitions"] != 0 || !hidden.contains(&queue[name]));
         for queue in &mut queues {
             if let Some(row) = traffic.get(&queue[name]).copied() {

@@ -1,6 +1,6 @@
 //! Statistics of more durable queues than a small `QUEEN_MEMORY_BYTES` has room for.
 
-use super::run_command;
+use super::{rows_read, run_command};
 use crate::tenant::*;
 
 /// The broker monitors 1,024 recently used queues and 1,024 others.
@@ -81,4 +81,25 @@ fn statistics_are_capped_and_totals_stay_exact() {
         has_fields(&small.get("activity/queues"), &json!({"total": 1, "capped": OMITTED}))
             && tenant.get(&last)["total"] == 1
     });
+}
+
+#[test]
+fn trace_reads_only_its_queue() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    tenant.post("push", push("z", "m")).expect(201);
+    let partition = tenant.pop("z", "")[0]["partitionId"].take();
+    let record_traces = |count| {
+        for _ in 0..count {
+            let trace = json!({"transactionId": "m", "partitionId": partition, "data": 1});
+            tenant.post("traces", trace).expect(201);
+        }
+    };
+    // The workers plan their statements while the table is small.
+    record_traces(10);
+    push_to(&tenant, (0..500).map(|number| format!("n{number}")));
+    record_traces(100);
+    // Monitoring also reads the queues.
+    let scans = rows_read(&fixture, "durable_queue") / 500;
+    assert!(scans < 80, "{scans} scans");
 }

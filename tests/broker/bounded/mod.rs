@@ -39,3 +39,10 @@ fn wait_for_counters(fixture: &Fixture) -> postgres::Client {
     });
     observer
 }
+
+/// Kills the broker, and returns the rows of a table that were read through its indexes.
+fn rows_read(fixture: &Fixture, table: &str) -> i64 {
+    let mut observer = wait_for_counters(fixture);
+    let sql = "SELECT sum(idx_tup_read)::bigint FROM pg_stat_user_indexes WHERE relname = $1";
+    observer.query_one(sql, &[&table]).unwrap().get(0)
+}

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::wait_for_counters;
+use super::{rows_read, run_command};
 use crate::support::Database;
 use crate::tenant::*;
 
@@ -24,13 +24,6 @@ fn add_partitions(database: &Database, queue: &str, count: usize) {
          SELECT 1000000 + n, 0, created_us - n * 1000000::bigint, count, hashes, payload
          FROM first, generate_series(1, {count}) AS n"
     ));
-}
-
-/// Kills the broker, and returns the rows of a table that were read through its indexes.
-fn rows_read(fixture: &Fixture, table: &str) -> i64 {
-    let mut observer = wait_for_counters(fixture);
-    let sql = "SELECT sum(idx_tup_read)::bigint FROM pg_stat_user_indexes WHERE relname = $1";
-    observer.query_one(sql, &[&table]).unwrap().get(0)
 }
 
 /// Creates `small` with one message, and `large` with 2,001 partitions and 50 groups. Group `g1` is
@@ -311,4 +304,42 @@ fn polls_of_an_idle_queue_read_no_partitions() {
     // Monitoring also reads the partitions.
     let scans = rows_read(&fixture, "durable_partition") / 2_000;
     assert!(scans < 40, "{scans} scans");
+}
+
+/// A session keeps the plan of its first purge. No counter covers a join, so this reads the plan.
+#[test]
+fn purge_compares_no_pairs_of_partitions() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    tenant.post("push", push("q", "m")).expect(201);
+    let statement = std::fs::read_to_string("src/durable/queue/sql/purge.sql").unwrap();
+    let purge = format!("EXECUTE purge('{}', 'q', {})", tenant.id, i64::MAX);
+    let mut session = fixture.database.client();
+    let prepare = format!(
+        "SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off;
+         SET enable_bitmapscan = off; SET jit = off; PREPARE purge AS {statement}; {purge}"
+    );
+    session.batch_execute(&prepare).unwrap();
+    add_partitions(&fixture.database, "q", 300);
+
+    let plan = session.query(&format!("EXPLAIN ANALYZE {purge}"), &[]).unwrap();
+    let plan = Vec::from_iter(plan.iter().map(|row| row.get::<_, &str>(0))).join("\n");
+    assert!(!plan.contains("Rows Removed by Join Filter"), "{plan}");
+    let marked = "SELECT FROM queen.durable_partition WHERE purged_before = 1";
+    assert_eq!(session.query(marked, &[]).unwrap().len(), 301);
+}
+
+#[test]
+fn retry_command_reads_only_its_partition() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    tenant.post("push", push("q", "m")).expect(201);
+    tenant.pop("q", "");
+    add_partitions(&fixture.database, "q", 2_000);
+    for _ in 0..30 {
+        run_command(&fixture, &tenant, &["group", "retry", "q", "--partition", "Default", "-y"]);
+    }
+    // Monitoring also reads the partitions.
+    let scans = rows_read(&fixture, "durable_partition") / 2_000;
+    assert!(scans < 30, "{scans} scans");
 }

@@ -10,7 +10,7 @@ use queen_types::{MonoTime, RequestError, TenantId};
 
 /// A full registry visits every tenant to find one that it can remove. If there is none, the next
 /// search waits for 1 ms for this many tenants.
-const TENANTS_PER_PAUSE_MS: usize = 1_000;
+const TENANTS_PER_PAUSE_MS: usize = 100;
 
 #[derive(Debug, Default)]
 pub struct TenantCache {
@@ -104,8 +104,8 @@ mod tests {
         assert!(!admits(5_000, 0));
         // Only a search would find this tenant.
         held.pop();
-        assert!(!admits(5_001, 1));
-        assert!(admits(7, 1));
-        assert!(admits(5_001, 2));
+        assert!(!admits(5_001, 19));
+        assert!(admits(7, 19));
+        assert!(admits(5_001, 20));
     }
 }

@@ -88,11 +88,11 @@ pub fn blockers(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let partition = request.query::<BlockerParams>()?.partition.name("partition")?;
     let may_consume = NameFilter::contents(request).allows(&path.queue);
     Ok(query::boxed(move |context| {
-        if !path.exists(context)? {
-            return Ok(no_such_group());
-        }
         if partition.is_some() {
             context.reuse_plans()?;
+        }
+        if !path.exists(context)? {
+            return Ok(no_such_group());
         }
         let rows = context.query(
             include_str!("../sql/blockers.sql"),

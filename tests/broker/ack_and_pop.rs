@@ -64,3 +64,44 @@ fn acks_do_not_depend_on_the_pop() {
     let rest = tenant.pop("q", "consumerGroup=g&partitions=9");
     assert_eq!(rest.as_array().unwrap().len(), 2);
 }
+
+#[test]
+fn waiting_pop_of_the_same_group_gets_the_released_partition() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    let items = numbered(3, |id| json!({"queue": "q", "transactionId": id, "payload": 1}));
+    tenant.post("push", json!({"items": items})).expect(201);
+    let first = tenant.pop("q", "consumerGroup=g&subscriptionMode=all&batch=1")[0].take();
+    let park = |group: &str, waiting: f64| {
+        let mut client =
+            Client::connect(fixture.broker.address()).with_header("x-queen-tenant", &tenant.id);
+        let query = format!("consumerGroup={group}&subscriptionMode=new&wait=true&timeout=60000");
+        client.send("GET", &format!("/api/v1/pop/queue/q?{query}"), None);
+        eventually_within(WAIT_TIMEOUT, "the pop is parked", || {
+            fixture.broker.sample(r#"queen_parked_long_polls{queue="*"}"#) == waiting
+        });
+        client
+    };
+
+    let _other_group = park("other", 1.0);
+    let response = ack_and_pop(&tenant, &first, "batch=1");
+    assert_eq!(summary(&response), (true, 1));
+
+    let mut idle_worker = park("g", 2.0);
+    assert_eq!(summary(&ack_and_pop(&tenant, &response["messages"][0], "batch=1")), (true, 0));
+    assert_eq!(idle_worker.read().expect(200)["messages"][0]["offset"], 2);
+}
+
+#[test]
+fn large_messages_are_left_to_a_plain_pop() {
+    let tenant = Tenant::new();
+    let first = start_work(&tenant, &["a"]);
+    for (name, bytes) in [("b", MIB / 3), ("c", 2 * MIB)] {
+        let item = json!({"queue": "q", "partition": name, "payload": string_of(bytes)});
+        tenant.post("push", json!({"items": [item]})).expect(201);
+    }
+    let response = ack_and_pop(&tenant, &first, "partitions=9");
+    assert_eq!(summary(&response), (true, 1));
+    assert_eq!(summary(&ack_and_pop(&tenant, &response["messages"][0], "")), (true, 0));
+    assert_eq!(tenant.pop("q", "consumerGroup=g")[0]["partition"], "c");
+}

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::EngineRequest;
+use super::waiters::Waiters;
 use crate::admin::{AdminContext, AdminOp, Scope};
 use crate::permissions::ids;
 use crate::queue::planner::{Plan, Planner};
@@ -31,6 +32,7 @@ pub(super) fn plan(
     planner: &mut Planner<'_>,
     request: &mut EngineRequest,
     wait_us: Range<i64>,
+    waiters: &Waiters,
 ) -> Plan<Planned> {
     if let Some(scope) = &request.scope
         && let Err(denial) = ids::check(planner, &request.command, scope)?
@@ -39,7 +41,7 @@ pub(super) fn plan(
     }
     let reply = match &mut *request.command {
         Command::Push(items) => planner.push(items)?,
-        Command::Pop(pop) => match planner.pop(pop, wait_us.clone())? {
+        Command::Pop(pop) => match planner.pop(pop, wait_us.clone(), usize::MAX)? {
             PopOutcome::Done(popped) => popped.map(|popped| Reply::Popped(Box::new(popped))),
             PopOutcome::Empty => {
                 return Ok(Planned::Parked { until_us: wait_us.end, left_messages: false });
@@ -49,7 +51,11 @@ pub(super) fn plan(
             }
         },
         Command::Ack(acks) => planner.ack(acks)?.map(Reply::Acked),
-        Command::AckAndPop { acks, pop } => planner.ack_and_pop(acks, pop)?,
+        Command::AckAndPop { acks, pop } => {
+            // A busy worker would otherwise keep its partitions for as long as they have a backlog.
+            let must_yield = waiters.has_competitor(planner.tenant, pop);
+            planner.ack_and_pop(acks, (!must_yield).then_some(&**pop))?
+        }
         Command::Transaction(transaction) => planner.transaction(transaction)?,
         Command::Kv { ops, .. } => planner.kv(ops)?,
         Command::Timers { ops, .. } => planner.timers(ops)?,

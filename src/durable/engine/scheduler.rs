@@ -433,7 +433,8 @@ impl Scheduler {
             now_us,
             sent_us: entry.sent_us,
         };
-        let planned = dispatch::plan(&mut planner, &mut entry.request, entry.wait_us.clone());
+        let planned =
+            dispatch::plan(&mut planner, &mut entry.request, entry.wait_us.clone(), &self.waiters);
         planner.trim_overflowed();
         let mut needs = planner.needs;
         batch.loads.extend(needs.loads.iter().map(|load| (tenant, load.clone())));

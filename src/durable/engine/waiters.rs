@@ -36,6 +36,21 @@ pub(super) struct Waiters {
 }
 
 impl Key {
+    fn of(tenant: TenantId, pop: &Pop) -> Key {
+        let named = |queue: &str, partition: Option<&str>| Key::Queue {
+            queue: QueueName { tenant, name: queue.into() },
+            partition: partition.map(Arc::from),
+            group: (*pop.group).into(),
+        };
+        match &pop.target {
+            PopTarget::Queue(queue) => named(queue, None),
+            PopTarget::Partition { queue, partition } => named(queue, Some(partition)),
+            PopTarget::Discovery { .. } => {
+                Key::Discovery(selector_of(tenant, pop).expect("the pop is a discovery"))
+            }
+        }
+    }
+
     fn source(&self) -> PopSource {
         match self.clone() {
             Key::Queue { queue, .. } => PopSource::Queue(queue.tenant, queue.name),
@@ -56,23 +71,17 @@ impl Waiters {
     }
 
     pub(super) fn insert(&mut self, ticket: Ticket, tenant: TenantId, pop: &Pop) {
-        let named = |queue: &str, partition: Option<&str>| Key::Queue {
-            queue: QueueName { tenant, name: queue.into() },
-            partition: partition.map(Arc::from),
-            group: (*pop.group).into(),
-        };
         self.keys.entry(ticket).or_insert_with(|| {
-            let key = match &pop.target {
-                PopTarget::Queue(queue) => named(queue, None),
-                PopTarget::Partition { queue, partition } => named(queue, Some(partition)),
-                PopTarget::Discovery { .. } => {
-                    Key::Discovery(selector_of(tenant, pop).expect("the pop is a discovery"))
-                }
-            };
+            let key = Key::of(tenant, pop);
             self.counts.add(key.source(), 1);
             self.by_key.entry(key.clone()).or_default().insert(ticket);
             key
         });
+    }
+
+    /// Whether a pop with the same key is waiting.
+    pub(super) fn has_competitor(&self, tenant: TenantId, pop: &Pop) -> bool {
+        self.by_key.contains_key(&Key::of(tenant, pop))
     }
 
     /// The next pop with the same key.

@@ -9,16 +9,19 @@ use super::pop::PopOutcome;
 use crate::types::{Ack, Pop, PopTarget, Popped, Reply};
 use queen_types::RequestError;
 
+/// A worker's next acks wait for this response, and it has the short timeout of an ack.
+const POPPED_BYTES_MAX: usize = 1 << 20;
+
 impl Planner<'_> {
     pub(crate) fn ack_and_pop(
         &mut self,
         acks: &[Ack],
-        pop: &Pop,
+        pop: Option<&Pop>,
     ) -> Plan<Result<Reply, RequestError>> {
         Ok(self.ack(acks)?.map(|outcomes| {
             // A worker still has to deal with the job of a rejected ack, so it has no slot for another.
             let is_accepted = outcomes.iter().all(|outcome| outcome.error.is_none());
-            let popped = if is_accepted { self.pop_if_ready(pop) } else { None };
+            let popped = pop.filter(|_| is_accepted).and_then(|pop| self.pop_if_ready(pop));
             Reply::AckedAndPopped(outcomes, popped.map(Box::new))
         }))
     }
@@ -34,7 +37,7 @@ impl Planner<'_> {
         let queue = self.queue(name).ok()?;
         self.group(queue, &pop.group).ok()??;
         self.cache.record_pop(self.tenant, &pop.target);
-        match self.pop(pop, self.now_us..self.now_us).ok()? {
+        match self.pop(pop, self.now_us..self.now_us, POPPED_BYTES_MAX).ok()? {
             PopOutcome::Done(popped) => popped.ok(),
             PopOutcome::Empty | PopOutcome::Filling { .. } => None,
         }

@@ -109,11 +109,16 @@ impl Selection {
 
 impl Planner<'_> {
     /// Plans a pop. `wait_us` runs from the arrival of a long poll to its timeout, and is empty for
-    /// a pop that does not wait.
-    pub(crate) fn pop(&mut self, pop: &Pop, wait_us: Range<i64>) -> Plan<PopOutcome> {
+    /// a pop that does not wait. `bytes_max` limits the response further than the budget does.
+    pub(crate) fn pop(
+        &mut self,
+        pop: &Pop,
+        wait_us: Range<i64>,
+        bytes_max: usize,
+    ) -> Plan<PopOutcome> {
         // Half of the allowed size is for the stored messages, and half for their overhead.
-        let allowed_bytes =
-            self.settings.responses.for_tenant(self.tenant).allowed_bytes_for(self.peer);
+        let budget = self.settings.responses.for_tenant(self.tenant);
+        let allowed_bytes = budget.allowed_bytes_for(self.peer).min(bytes_max);
         let mut selection = Selection {
             picks: Vec::new(),
             unreadable: Vec::new(),

@@ -93,7 +93,9 @@ class Worker {
     for (const { controller } of this.slots) controller.abort(closedError());
     // A handler that ignores its timeout keeps its lease, which gives the process time to exit.
     const cancelled = [...this.slots].filter(({ controller }) => controller.signal.reason.code !== "timeout");
-    await within(RELEASE_TIMEOUT_MS, Promise.allSettled(cancelled.map(({ message }) => this.release(message))));
+    // A slot whose job has finished and is being acked must release only the batch that the response may bring.
+    const releases = cancelled.map(({ isAcking, freed, message }) => (isAcking ? freed : this.release(message)));
+    await within(RELEASE_TIMEOUT_MS, Promise.allSettled(releases));
     for (const slot of this.slots) slot.free();
   }
 
@@ -139,7 +141,7 @@ class Worker {
 
   /** Calls `run` with a new slot, which is free again when that has ended. */
   occupy(message, run) {
-    const slot = { message, controller: new AbortController() };
+    const slot = { message, controller: new AbortController(), isAcking: false };
     slot.freed = new Promise((resolve) => (slot.free = resolve)).then(() => {
       this.slots.delete(slot);
       this.#onSlotFreed?.();
@@ -380,7 +382,7 @@ export class DurableWorker extends Worker {
       if (job.signal.reason?.code === "cancelled") this.#reportLostLease(key);
       if (failure) return this.release(message, failure);
       try {
-        const { isAcked, nextBatch } = await this.#commit(job.writes, message, message === messages.at(-1));
+        const { isAcked, nextBatch } = await this.#commit(job.writes, slot, message === messages.at(-1));
         this.failures = 0;
         if (nextBatch) return nextBatch;
         continues = isAcked && !job.signal.aborted && performance.now() < deadline;
@@ -414,18 +416,20 @@ export class DurableWorker extends Worker {
   }
 
   /** Returns `isAcked`, which is false if the ack is rejected, and any `nextBatch`. Throws if the writes are rejected. */
-  async #commit(writes, message, isLast) {
-    const ack = toAck(message);
+  async #commit(writes, slot, isLast) {
+    const ack = toAck(slot.message);
+    slot.isAcking = !writes.length;
     const outcome = await (writes.length ? this.#commits.send(writes, ack) : this.#completions.send({ ack, isLast }));
+    slot.isAcking = false;
     if (outcome.isAcked) return outcome;
     // After a shared request has failed, the commit is repeated alone, so that any error is this job's own.
     const history = { unknown: outcome.unknown };
     try {
       if (await commit(this, writes, [ack], { history })) return { isAcked: true };
-      return this.#commit([], message, isLast); // Its once marker exists.
+      return this.#commit([], slot, isLast); // Its once marker exists.
     } catch (error) {
       if (error.code !== "rejected_ack") throw error;
-      const key = message.transactionId;
+      const key = ack.transactionId;
       if (!history.unknown) this.#reportLostLease(key);
       else this.report("outcome_unknown", `outcome_unknown: job ${key} was either committed or will run again`);
       return { isAcked: false };

@@ -152,6 +152,17 @@ def test_close_times_out_while_acks_wait(client, broker, proxy, queue):
     assert broker.dead_letters(queue) == []
 
 
+def test_close_does_not_release_a_job_whose_ack_is_in_progress(client, broker, proxy, queue):
+    [job] = start_jobs(client, broker, queue, 1)
+    proxy.held = "/ack/next"
+    job.finish()
+    eventually(lambda: proxy.count(proxy.held))
+    client.close_worker(timeout=0)
+    assert not proxy.count("/ack/batch")
+    proxy.held = None
+    assert_completed(broker, queue)
+
+
 def test_requests_that_are_not_shared_are_limited(client, broker, proxy, name):
     count = WORKER_REQUESTS_MAX + 20
     broker.configure(name, retryLimit=0)

@@ -185,8 +185,8 @@ class Client(DurableQueues):
         is cancelled only through its task. Either kind carries the handler's `traceparent` and
         `tracestate` headers, unless it sets them. The same applies to `request_stream` and `request_many`.
         """
-        body = request_body(payload, headers, WAIT if wait_for_responder else 0)
-        return self._execute(Call(service, body, timeout, call_options(routing_key, max_wait)))
+        call = self._new_request(service, payload, timeout, headers, wait_for_responder, routing_key, max_wait)
+        return self._execute(call)
 
     def request_with_headers(
         self,
@@ -200,8 +200,7 @@ class Client(DurableQueues):
         max_wait: float | None = None,
     ) -> Coroutine[Any, Any, Reply]:
         """Like `request`, but also returns the headers of the reply."""
-        body = request_body(payload, headers, WAIT if wait_for_responder else 0)
-        call = Call(service, body, timeout, call_options(routing_key, max_wait))
+        call = self._new_request(service, payload, timeout, headers, wait_for_responder, routing_key, max_wait)
 
         async def execute():
             return Reply(await self._execute(call), call.reply_headers)
@@ -246,9 +245,7 @@ class Client(DurableQueues):
 
     def publish(self, topic: str, payload: Any, ttl: float = 60, timeout: float = 5) -> Coroutine[Any, Any, None]:
         """Sends a message to all subscribers, and returns when the broker has accepted it."""
-        call = Publish(topic, payload, timeout, ttl)
-        self._warn_of_wildcard(topic)
-        return self._execute(call)
+        return self._execute(self._new_publish(topic, payload, ttl, timeout))
 
     @requires_concurrency
     async def serve(
@@ -394,6 +391,15 @@ class Client(DurableQueues):
         if connection.closed_error:
             raise QueenError(*connection.closed_error.args)
         return connection
+
+    def _new_request(self, service, payload, timeout, headers, wait_for_responder, routing_key, max_wait):
+        body = request_body(payload, headers, WAIT if wait_for_responder else 0)
+        return Call(service, body, timeout, call_options(routing_key, max_wait))
+
+    def _new_publish(self, topic, payload, ttl, timeout):
+        call = Publish(topic, payload, timeout, ttl)
+        self._warn_of_wildcard(topic)
+        return call
 
     async def _execute(self, call):
         caller = self._connection().caller

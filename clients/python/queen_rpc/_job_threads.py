@@ -1,4 +1,4 @@
-"""Runs the blocking handlers of a worker, with few switches between threads.
+"""Runs the blocking handlers of a worker or service, with few switches between threads.
 
 `run_in_executor` wakes a thread for each call, and the loop for each result, which costs more than a short handler.
 Here, a thread runs calls until none is left. Before it starts one, it wakes a *spare* thread for the others,

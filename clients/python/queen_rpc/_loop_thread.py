@@ -4,8 +4,9 @@ import asyncio
 import os
 import sys
 import threading
+from collections import deque
 from contextlib import suppress
-from contextvars import Context
+from contextvars import Context, copy_context
 from time import monotonic
 
 from ._connection import CLOSED
@@ -27,40 +28,47 @@ class Submission:
     which would block the loop for ever. Here, the loop acquires no lock.
     """
 
-    def __init__(self, coroutine):
-        self.unstarted = [coroutine]  # Either the loop or `withdraw` takes it.
-        self.task = None
+    def __init__(self, work):
+        self.unstarted = [work]  # Either the loop or `withdraw` takes it.
+        self.variables = copy_context()
+        self.future = None
         self.ended = threading.Lock()
         self.ended.acquire()
 
-    def take_coroutine(self):
+    def take_work(self):
         try:
             return self.unstarted.pop()
         except IndexError:
             return None
 
     def start(self):
-        if coroutine := self.take_coroutine():
-            self.task = asyncio.create_task(coroutine)
-            self.task.add_done_callback(self.on_done)
+        if work := self.take_work():
+            self.future = self.variables.run(self.begin, work)
+            self.future.add_done_callback(self.on_done, context=self.variables)
 
-    def on_done(self, task):
-        if not task.cancelled():
-            task.exception()  # The thread may have left, and asyncio would then log it.
+    def begin(self, coroutine):
+        return asyncio.create_task(coroutine)
+
+    def discard(self, coroutine):
+        coroutine.close()
+
+    def on_done(self, future):
+        if not future.cancelled():
+            future.exception()  # The thread may have left, and asyncio would then log it.
         self.ended.release()
 
     def cancel(self):
-        if self.task:
-            self.task.cancel()
+        if self.future:
+            self.future.cancel()
 
     def withdraw(self):
-        """Returns whether the coroutine will never start."""
-        if coroutine := self.take_coroutine():
-            coroutine.close()
-        return bool(coroutine)
+        """Returns whether the work will never start."""
+        if work := self.take_work():
+            self.discard(work)
+        return bool(work)
 
     def is_done(self):
-        return bool(self.task) and self.task.done()
+        return bool(self.future) and self.future.done()
 
     def wait(self, timeout):
         """Returns whether the coroutine has ended."""
@@ -73,9 +81,45 @@ class Submission:
 
     def result(self):
         """Raises "closed" if the loop has cancelled the coroutine."""
-        if self.task.cancelled():
+        if self.future.cancelled():
             raise QueenError(*CLOSED.args)
-        return self.task.result()
+        return self.future.result()
+
+
+class CallSubmission(Submission):
+    """Runs a `Call` without a task, which would add two iterations of the loop."""
+
+    def __init__(self, call, get_connection):
+        super().__init__(call)
+        self.get_connection = get_connection
+        self.started_call = None
+
+    def begin(self, call):
+        try:
+            self.get_connection().caller.start(call)
+        except Exception as error:
+            failure = asyncio.Future()
+            failure.set_exception(error)
+            return failure
+        self.started_call = call
+        return call.result
+
+    def discard(self, call):
+        pass
+
+    def on_done(self, future):
+        try:
+            if call := self.started_call:
+                call.caller.remove(call)
+        finally:
+            super().on_done(future)
+
+
+class Wakeup:
+    """A callback that will start all submissions made before it arrives in the loop."""
+
+    def __init__(self, has_arrived=False):
+        self.has_arrived = has_arrived
 
 
 class LoopThread:
@@ -84,6 +128,8 @@ class LoopThread:
     def __init__(self):
         self.lock = threading.RLock()  # A signal handler may use the client.
         self.loop = self.thread = self.error = self.pid = None
+        self.submissions = deque()
+        self.wakeup = Wakeup(has_arrived=True)
 
     def current_error(self):
         """Returns why the loop takes no more work, or None."""
@@ -99,10 +145,27 @@ class LoopThread:
             if not self.current_error():  # After a fork, a thread of the parent may hold the lock.
                 with self.lock:
                     if not self.error:
-                        return (self.loop or self.start()).call_soon_threadsafe(submission.start)
+                        return self.enqueue(submission)
             raise QueenError(*self.error.args)
         except Exception:
             submission.withdraw()
+            raise
+
+    def enqueue(self, submission):
+        """Submissions share a wakeup of the loop, because that is a system call and a switch between threads."""
+        loop = self.loop or self.start()
+        self.submissions.append(submission)
+        if self.wakeup.has_arrived:
+            loop.call_soon_threadsafe(self.start_submissions, wakeup := Wakeup())
+            self.wakeup = wakeup  # Last, so that no thread relies on a wakeup that a signal has prevented.
+
+    def start_submissions(self, wakeup):
+        wakeup.has_arrived = True
+        try:
+            for _ in range(len(self.submissions)):
+                self.submissions.popleft().start()
+        except BaseException:  # Under gevent, a signal handler can raise in the loop.
+            self.loop.call_soon(self.start_submissions, wakeup)
             raise
 
     def call_soon(self, callback):
@@ -118,8 +181,10 @@ class LoopThread:
             raise RuntimeError("an async handler or connection callback cannot use its SyncClient")
 
     def run(self, coroutine, timeout=None, stalled_code="timeout"):
-        """Returns the result. The timeout, or an interruption such as KeyboardInterrupt, cancels the coroutine."""
-        submission = Submission(coroutine)
+        return self.run_submission(Submission(coroutine), timeout, stalled_code)
+
+    def run_submission(self, submission, timeout, stalled_code="timeout"):
+        """Returns the result. The timeout, or an interruption such as KeyboardInterrupt, cancels the work."""
         try:
             self.check_thread()
             self.submit(submission)

@@ -1,11 +1,12 @@
 """Runs a handler for each call, within one limit for all of a service's sessions."""
 
 import asyncio
+import concurrent.futures
 import threading
 from collections import OrderedDict
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from inspect import isasyncgenfunction, isawaitable, iscoroutinefunction
 from sys import maxsize
 from time import monotonic
@@ -14,6 +15,7 @@ from uuid import uuid4
 
 from ._calls import current_request
 from ._handler import Handler, call_in_thread
+from ._job_threads import JobThreads
 from ._members import CLOSE_TIMEOUT_S, SessionConsumer, SessionMember
 from ._protocol import (
     CALL,
@@ -53,7 +55,7 @@ def describe(error):
 
 def is_cancellation(error):
     is_inherited = isinstance(error, QueenError) and error.code in ("cancelled", "timeout")
-    return is_inherited or isinstance(error, asyncio.CancelledError)
+    return is_inherited or isinstance(error, (asyncio.CancelledError, concurrent.futures.CancelledError))
 
 
 def ends_process(error):
@@ -151,7 +153,7 @@ class Service(SessionConsumer):
             fields["broadcast"] = uuid4().hex
         super().__init__(connection, fields, label)
         # The slots limit the threads. An abandoned handler keeps its thread, but not its slot.
-        self._threads = ThreadPoolExecutor(maxsize, "queen_rpc") if blocking else None
+        self._threads = JobThreads(connection.loop, maxsize) if blocking else None
         self._variables = copy_context()  # Each handler starts with those of `serve`.
         self._running = set()
         # An ordered set. While the service has two workers, requests can outnumber the slots.
@@ -189,7 +191,30 @@ class Service(SessionConsumer):
 
     def _schedule_start(self):
         self._is_start_scheduled = True
-        self._variables.copy().run(self._connection.loop.create_task, self._share_task())
+        if self._threads:
+            self._connection.loop.call_soon(self._start_in_threads, context=self._variables.copy())
+        else:
+            self._variables.copy().run(self._connection.loop.create_task, self._share_task())
+
+    def _start_in_threads(self):
+        self._is_start_scheduled = False
+        while request := self._take_request(None):
+            try:
+                returned = self._threads.run(partial(copy_context().run, call_in_thread, self._call_handler, request))
+            except RuntimeError as error:
+                returned = self._connection.loop.create_future()
+                returned.set_exception(error)
+            returned.add_done_callback(partial(self._on_returned, request))
+
+    def _on_returned(self, request, returned):
+        """Only an awaitable or a generator gets a task. For any other result, `_respond` does not wait."""
+        responding = self._respond(request, returned)
+        result = None if returned.exception() else returned.result()
+        if type(result) in GENERATOR_TYPES or isawaitable(result):
+            request._task = self._connection.loop.create_task(responding)
+        else:
+            with suppress(StopIteration):
+                responding.send(None)
 
     async def _share_task(self):
         """Runs handlers until one waits or sets a context variable, because a task costs more than
@@ -225,14 +250,11 @@ class Service(SessionConsumer):
             current_request.set(request)
             return request
 
-    async def _respond(self, request):
+    async def _respond(self, request, returned=None):
+        """`returned` is the finished future of a blocking handler."""
         try:
             try:
-                if self._threads:
-                    run = self._connection.loop.run_in_executor
-                    result = await run(self._threads, copy_context().run, call_in_thread, self._call_handler, request)
-                else:
-                    result = self._call_handler(request)
+                result = returned.result() if returned else self._call_handler(request)
                 if type(result) is CoroutineType or isawaitable(result):
                     result = await result
                 if type(result) in GENERATOR_TYPES:
@@ -317,7 +339,7 @@ class Service(SessionConsumer):
         for request in list(self._running):
             self._complete(request, NO_RESULT)
         if self._threads:
-            self._threads.shutdown(wait=False)
+            self._threads.close()
         # Waits until the brokers have read the replies.
         sessions = [session for session in self._connection.sessions if session.is_authenticated]
         pings = [session.execute({"op": "ping"}) for session in sessions]

@@ -22,7 +22,7 @@ from ._http import TIMEOUT_S as HTTP_TIMEOUT_S
 from ._inbox import RETURNED_GAP, Inbox
 from ._kv import PAGE_SIZE, Entry, KeyValueStore
 from ._locks import LOCK_TTL_S, Lock
-from ._loop_thread import FORKED, LoopThread
+from ._loop_thread import FORKED, CallSubmission, LoopThread
 from ._members import CLOSE_TIMEOUT_S
 from ._presence import MemberEvent
 from ._protocol import GapError, QueenError, log
@@ -147,16 +147,8 @@ class SyncClient:
         max_wait: float | None = None,
     ) -> Any:
         """See `Client.request`."""
-        reply = self._client.request(
-            service,
-            payload,
-            timeout,
-            headers=headers,
-            wait_for_responder=wait_for_responder,
-            routing_key=routing_key,
-            max_wait=max_wait,
-        )
-        return self._loop.run(reply, effective_timeout(timeout, TIMEOUT_S))
+        call = self._client._new_request(service, payload, timeout, headers, wait_for_responder, routing_key, max_wait)
+        return self._execute(call, effective_timeout(timeout, TIMEOUT_S))
 
     def request_with_headers(
         self,
@@ -170,16 +162,8 @@ class SyncClient:
         max_wait: float | None = None,
     ) -> "queen_rpc.Reply":
         """See `Client.request_with_headers`."""
-        reply = self._client.request_with_headers(
-            service,
-            payload,
-            timeout,
-            headers=headers,
-            wait_for_responder=wait_for_responder,
-            routing_key=routing_key,
-            max_wait=max_wait,
-        )
-        return self._loop.run(reply, effective_timeout(timeout, TIMEOUT_S))
+        call = self._client._new_request(service, payload, timeout, headers, wait_for_responder, routing_key, max_wait)
+        return queen_rpc.Reply(self._execute(call, effective_timeout(timeout, TIMEOUT_S)), call.reply_headers)
 
     def request_stream(
         self,
@@ -204,7 +188,7 @@ class SyncClient:
 
     def publish(self, topic: str, payload: Any, ttl: float = 60, timeout: float = 5) -> None:
         """See `Client.publish`."""
-        self._loop.run(self._client.publish(topic, payload, ttl, timeout), timeout)
+        self._execute(self._client._new_publish(topic, payload, ttl, timeout), timeout)
 
     def members(self, name: str, timeout: float = 5) -> "list[queen_rpc.Member]":
         """See `Client.members`."""
@@ -292,6 +276,9 @@ class SyncClient:
 
     def __exit__(self, *_exception) -> None:
         self.close()
+
+    def _execute(self, call, timeout):
+        return self._loop.run_submission(CallSubmission(call, self._client._connection), timeout)
 
     def _iterate(self, call, timeout):
         items = call.items(self._client._connection)

@@ -1,6 +1,9 @@
-"""Tests that the iterators of SyncClient fetch waiting items together, without weakening flow control."""
+"""Tests that SyncClient shares switches between threads among calls and items, without weakening flow control."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 from queen_rpc import ApplicationError, GapError, QueenError
@@ -12,7 +15,7 @@ queen_url, client = fixtures["queen_url"], fixtures["client"]
 
 
 def count_switches(client, monkeypatch):
-    """Returns a list that gets an entry whenever a reader wakes the client's thread."""
+    """Returns a list that gets an entry whenever another thread wakes the client's thread."""
     switches, loop = [], client._loop.loop
     wake = loop.call_soon_threadsafe
     monkeypatch.setattr(loop, "call_soon_threadsafe", lambda *arguments: switches.append(1) or wake(*arguments))
@@ -22,6 +25,63 @@ def count_switches(client, monkeypatch):
 def only_call(client):
     (call,) = client._client._connections[client._loop.loop].caller.calls
     return call
+
+
+@contextmanager
+def busy_loop(client):
+    is_busy, may_continue = threading.Event(), threading.Event()
+    client._loop.loop.call_soon_threadsafe(lambda: is_busy.set() or may_continue.wait(LONG))
+    assert is_busy.wait(LONG)
+    try:
+        yield
+    finally:
+        may_continue.set()
+
+
+def test_calls_of_several_threads_share_a_switch(client, monkeypatch):
+    client.serve("q", lambda number: number, concurrency=16, blocking=False)
+    submitted, submit = [], client._loop.submit
+    monkeypatch.setattr(client._loop, "submit", lambda work: submitted.append(submit(work)))
+    with ThreadPoolExecutor(16) as threads, busy_loop(client):
+        switches = count_switches(client, monkeypatch)
+        replies = threads.map(lambda number: client.request("q", number, LONG), range(16))
+        eventually(lambda: len(submitted) == 16)
+    assert (list(replies), len(switches)) == (list(range(16)), 1)
+
+
+def test_results_of_blocking_handlers_share_a_switch(client, monkeypatch):
+    started, may_return = [], threading.Event()
+    service = client.serve("q", lambda number: started.append(number) or may_return.wait(LONG), concurrency=16)
+    with ThreadPoolExecutor(16) as threads:
+        replies = threads.map(lambda number: client.request("q", number, LONG), range(16))
+        eventually(lambda: len(started) == 16)
+        with busy_loop(client):
+            switches = count_switches(client, monkeypatch)
+            may_return.set()
+            eventually(lambda: switches)
+            eventually(lambda: len(switches) > 1 or len(service._service._threads._ended) == 16)
+    assert (list(replies), len(switches)) == ([True] * 16, 1)
+
+
+def test_calls_and_blocking_handlers_need_no_task(client, monkeypatch):
+    client.serve("q", lambda number: number, concurrency=1)
+    tasks, create_task = [], client._loop.loop.create_task
+    monkeypatch.setattr(client._loop.loop, "create_task", lambda work: tasks.append(work) or create_task(work))
+    for number in range(10):
+        assert client.request("q", number, LONG) == client.request_with_headers("q", number, LONG)[0] == number
+        client.publish("news", number, timeout=LONG)
+    assert len(tasks) == 0
+
+
+def test_call_fails_and_frees_its_slot_if_no_thread_can_start(client, monkeypatch):
+    def refuse(_thread):
+        raise RuntimeError("can't start new thread")
+
+    client.serve("q", lambda number: number, concurrency=1)
+    with monkeypatch.context() as patch, pytest.raises(QueenError, match="can't start new thread"):
+        patch.setattr(threading.Thread, "start", refuse)
+        client.request("q", 1, LONG)
+    assert client.request("q", 2, LONG) == 2
 
 
 def test_waiting_messages_share_a_switch(client, monkeypatch):

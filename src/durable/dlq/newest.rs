@@ -3,6 +3,9 @@
 //! The index is ordered by queue, so this merges the queues. Reading a whole page of each would
 //! multiply the cost of a page by their number. Instead, the first round reads one id of each
 //! queue, and each further round reads more only of the queues that are still among the newest.
+//!
+//! That still visits every queue for each page. A tenant with many queues therefore first scans the
+//! primary key, which suffices unless nearly all of the next dead letters are invisible to the client.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +13,10 @@ use crate::query::{QueryContext, QueryResult};
 
 /// Each round may read at least this many times the ids that a queue had in the previous result.
 const GROWTH_MIN: i64 = 4;
+/// Up to this many queues, visiting each costs no more than the rest of a page.
+const FEW_QUEUES_MAX: i64 = 2_000;
+/// A scan reads at most this many dead letters for each id that it needs.
+const SCANNED_PER_ID_MAX: i64 = 32;
 
 /// The dead letters of the tenant that are older than one.
 pub(super) struct OlderDeadLetters<'a> {
@@ -33,6 +40,40 @@ impl OlderDeadLetters<'_> {
         context: &mut QueryContext<'_>,
         ids_max: i64,
     ) -> QueryResult<NewestIds> {
+        if self.queue.is_none()
+            && let Some(newest) = self.scan(context, ids_max)?
+        {
+            return Ok(newest);
+        }
+        self.merge_queues(context, ids_max)
+    }
+
+    /// Returns `None` if the tenant has few queues, or the scan reaches its limit.
+    fn scan(&self, context: &mut QueryContext<'_>, ids_max: i64) -> QueryResult<Option<NewestIds>> {
+        let rows = context.query(
+            include_str!("sql/scan_ids.sql"),
+            &[
+                &context.tenant_uuid(),
+                &self.patterns,
+                &self.end_id,
+                &ids_max,
+                &(ids_max * SCANNED_PER_ID_MAX),
+                &FEW_QUEUES_MAX,
+            ],
+        )?;
+        context.release(&rows);
+        let mut ids = Vec::<i64>::new();
+        for row in &rows {
+            let Some(id) = row.try_get("id")? else {
+                return Ok(Some(NewestIds { ids, next_end_id: None }));
+            };
+            ids.push(id);
+        }
+        let next_end_id = ids.last().copied();
+        Ok((ids.len() as i64 == ids_max).then_some(NewestIds { ids, next_end_id }))
+    }
+
+    fn merge_queues(&self, context: &mut QueryContext<'_>, ids_max: i64) -> QueryResult<NewestIds> {
         let limit = ids_max + 1;
         let mut next_end_id = None;
         // By queue id, the number of ids to read.

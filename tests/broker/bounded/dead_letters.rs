@@ -31,15 +31,56 @@ fn id_of(dead_letter: &Value) -> usize {
 fn listing_reads_each_dead_letter_a_few_times() {
     const COUNT: usize = 20_000;
     let (fixture, tenant) = with_dead_letters(COUNT);
-    let output = run_command(&fixture, &tenant, &["dlq", "list", "--json"]);
-    let output = String::from_utf8(output.stdout).unwrap();
-    let ids = output.lines().map(|line| id_of(&serde_json::from_str(line).unwrap()));
-    assert!(ids.eq((1..=COUNT).rev()));
+    assert!(listed_ids(&fixture, &tenant).into_iter().eq((1..=COUNT).rev()));
 
     let sql =
         "SELECT sum(idx_tup_read)::bigint FROM pg_stat_user_indexes WHERE relname = 'dead_letter'";
     let rows: i64 = wait_for_counters(&fixture).query_one(sql, &[]).unwrap().get(0);
     assert!(rows < 12 * COUNT as i64, "{rows} rows");
+}
+
+/// Gives the tenant of `q0` this many further queues, which have no dead letters.
+fn add_queues(fixture: &Fixture, count: usize) {
+    fixture.database.execute(&format!(
+        "INSERT INTO queen.durable_queue (id, tenant, name, namespace, task, options, created_us, log_group)
+         SELECT 1000000 + n, tenant, 'idle' || n, '', '', options, created_us, log_group
+         FROM queen.durable_queue, generate_series(1, {count}) AS n WHERE name = 'q0';
+         ANALYZE queen.durable_queue"
+    ));
+}
+
+fn listed_ids(fixture: &Fixture, tenant: &Tenant) -> Vec<usize> {
+    let output = run_command(fixture, tenant, &["dlq", "list", "--json"]);
+    let output = String::from_utf8(output.stdout).unwrap();
+    output.lines().map(|line| id_of(&serde_json::from_str(line).unwrap())).collect()
+}
+
+#[test]
+fn later_pages_do_not_visit_every_queue() {
+    const COUNT: usize = 10_000;
+    const QUEUES: usize = 20_000;
+    let (fixture, tenant) = with_dead_letters(COUNT);
+    add_queues(&fixture, QUEUES);
+    assert!(listed_ids(&fixture, &tenant).into_iter().eq((1..=COUNT).rev()));
+
+    let sql = "SELECT idx_scan FROM pg_stat_user_indexes WHERE indexrelname = 'dead_letter_queue'";
+    let scans: i64 = wait_for_counters(&fixture).query_one(sql, &[]).unwrap().get(0);
+    assert!(scans < 4 * QUEUES as i64, "{scans} scans");
+}
+
+#[test]
+fn tenant_with_many_queues_pages_past_the_dead_letters_of_another() {
+    const COUNT: usize = 37_000;
+    let (fixture, tenant) = with_dead_letters(COUNT);
+    add_queues(&fixture, 2_500);
+    Tenant::on(&fixture.broker).post("push", push("other", "m")).expect(201);
+    // The other tenant has every third dead letter, and a run that is longer than a scan.
+    fixture.database.execute(
+        "UPDATE queen.dead_letter SET queue_id = (SELECT id FROM queen.durable_queue WHERE name = 'other')
+         WHERE id % 3 = 0 OR id BETWEEN 2000 AND 34999",
+    );
+    let own = (1..=COUNT).rev().filter(|id| id % 3 != 0 && !(2_000..35_000).contains(id));
+    assert_eq!(listed_ids(&fixture, &tenant), Vec::from_iter(own));
 }
 
 #[test]

@@ -194,6 +194,7 @@ pub const DOC: Doc = Doc::new(Tag::DeadLetters, "List dead letters")
     .bounds(
         "A page has at most 1,000 dead letters, and ends with the one that reaches 8 MiB. The \
          total visits every dead letter of the selected queues. Above 10 million, the response is 413. \
-         With `after`, a page visits each selected queue but filters only the next 1,000 dead \
-         letters, so it can be empty and still have a `nextAfter`.",
+         With `after`, a page filters only the next 1,000 dead letters, so it can be empty and still \
+         have a `nextAfter`. It visits each selected queue, unless there are more than 2,000 and \
+         they have 1,000 of the broker's next 32,000 dead letters.",
     );

@@ -3,8 +3,19 @@
 -- $1 tenant, $2 queue, $3 group, $4 partition, $5 from (us), $6 to (us), $7 limit, $8 offset,
 -- $9 byte limit, $10 permitted queues (NULL: all), $11 dead letters to examine, $12 their ids
 -- (NULL: all). If is_over_limit is set, the result is wrong.
-WITH queues AS MATERIALIZED (
-  SELECT queue.id, queue.name FROM queen.dead_letter_owner AS queue
+WITH listed AS MATERIALIZED (
+  SELECT one.* FROM unnest($12::bigint[]) AS wanted (id)
+  CROSS JOIN LATERAL (
+    SELECT stored.id, stored.queue_id, stored.partition_id, stored.group_name, stored.failed_us
+    FROM queen.dead_letter AS stored WHERE stored.id = wanted.id OFFSET 0
+  ) AS one
+), queues AS MATERIALIZED (
+  SELECT queue.id, queue.name FROM (
+    SELECT * FROM queen.dead_letter_owner WHERE $12::bigint[] IS NULL
+    UNION ALL
+    SELECT one.* FROM (SELECT DISTINCT queue_id FROM listed) AS wanted
+    CROSS JOIN LATERAL (SELECT * FROM queen.dead_letter_owner WHERE id = wanted.queue_id OFFSET 0) AS one
+  ) AS queue
   WHERE queue.tenant = $1::uuid AND ($2::text IS NULL OR queue.name = $2::text)
     AND ($10::text[] IS NULL OR queue.name LIKE ANY ($10::text[]))
 ), examined AS MATERIALIZED (
@@ -23,12 +34,7 @@ WITH queues AS MATERIALIZED (
     ) AS one
     WHERE $12::bigint[] IS NULL
     UNION ALL
-    SELECT one.* FROM unnest($12::bigint[]) AS listed (id)
-    CROSS JOIN LATERAL (
-      SELECT stored.id, stored.queue_id, stored.partition_id, stored.group_name, stored.failed_us
-      FROM queen.dead_letter AS stored WHERE stored.id = listed.id OFFSET 0
-    ) AS one
-    JOIN queues ON queues.id = one.queue_id
+    SELECT listed.* FROM listed JOIN queues ON queues.id = listed.queue_id
   ) AS dead
   LIMIT $11::bigint + 1
 ), page AS MATERIALIZED (

@@ -29,7 +29,7 @@ POST lease/l/extend {"second":5} body is not valid: unknown field second
 POST fetch {"entries":[{"queue":"q","offset":0,"partiton":"p"}]} entries[0]: unknown field partiton
 GET dlq?queu=q - did you mean queue?
 GET resources/queues?limt=1 - did you mean limit?
-GET consumer-groups?after=g - after (expected one of limit, offset, queue, search, sort)
+GET consumer-groups?after=g - after (expected one of limit, offset, queue, search, sort, afterQueue, afterGroup)
 GET consumer-groups/lagging?after=g - unknown parameter after
 GET consumer-groups/g?after=q - unknown parameter after
 DELETE resources/queues/q?dryRun=true - unknown parameter dryRun

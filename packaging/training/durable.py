@@ -81,6 +81,19 @@ def durable_cycles(run: Run) -> None:
             expect(body.count(b'"success":true') == batch, body)
 
 
+def jobs(run: Run) -> None:
+    """A worker acks its jobs and takes the next ones in one request."""
+    [client], queue = run.clients(1), run.name()
+    path = f"{API}/ack/next/{queue}?consumerGroup={GROUP}&batch=8"
+    for _ in run.times(40):
+        push(run, [client], [queue], 200)
+        [messages] = pop([client], [queue], 8)
+        while messages:
+            [body] = exchange([client], [client.post(path, {"acknowledgments": list(map(receipt, messages))})])
+            expect(body.count(b'"success":true') == len(messages), body)
+            messages = json.loads(body)["messages"]
+
+
 def timer(run: Run, queue: str, delay_ms: int) -> dict[str, object]:
     payload = base64.b64encode(run.payloads.choose(1, large_share=0)[0]).decode()
     names = {"queue": queue, "timerKey": run.name(), "txn": run.name()}

@@ -43,6 +43,7 @@ IN_MEMORY: list[Workload] = [
 DURABLE: list[Workload] = [
     durable.durable_pushes,
     durable.durable_cycles,
+    durable.jobs,
     durable.transactions,
     durable.key_values,
     durable.timers,

@@ -42,13 +42,18 @@ run_documented() {
   bash -ec "${command//GIT_URL/file://$dir/$name}"
 }
 
-# run_examples LIBRARY: runs the examples of its README in the current directory, against a new broker.
-run_examples() (
-  local url
+# Sets `url`. The broker stops when the section's subshell exits.
+start_broker() {
+  url=
   # shellcheck source=/dev/null
   source "$checkout/tests/support/broker.sh"
+}
+
+# run_examples LIBRARY: runs the examples of its README in the current directory, against a new broker.
+run_examples() {
+  start_broker
   python3 "$checkout/tests/clients/readme.py" "$checkout/clients/$1/README.md" "$url" "$QUEEN_TEST_BROKER"
-)
+}
 
 # A user's build has none of the settings of the checkout.
 use_plain_cargo() {
@@ -80,7 +85,7 @@ install_rust() {
 }
 
 install_broker() {
-  local allocator url
+  local allocator
   use_plain_cargo
   CARGO_INSTALL_ROOT=$PWD run_documented "cargo install"
   allocator=$(sed -n 's/^JEMALLOC_SYS_WITH_MALLOC_CONF = "\(.*\)"/\1/p' "$checkout/.cargo/config.toml")
@@ -89,8 +94,7 @@ install_broker() {
     return 1
   fi
   export QUEEN_TEST_BROKER=$PWD/bin/queen
-  # shellcheck source=/dev/null
-  source "$checkout/tests/support/broker.sh"
+  start_broker
   export QUEEN_URL=$url
   bin/queen reply greet '"Hello!"' &
   local worker=$! reply

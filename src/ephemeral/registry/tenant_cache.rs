@@ -57,11 +57,11 @@ impl TenantCache {
         tenant: TenantId,
         now: MonoTime,
     ) -> Result<Arc<SharedTenant>, RequestError> {
-        if now < self.next_search_at
-            && self.find(tenant).is_none()
-            && !lock(&registry.tenants).contains_key(&tenant)
-        {
-            return Err(TENANT_LIMIT);
+        if now < self.next_search_at && self.find(tenant).is_none() {
+            let tenants = lock(&registry.tenants);
+            if tenants.len() >= registry.config().tenants && !tenants.contains_key(&tenant) {
+                return Err(TENANT_LIMIT);
+            }
         }
         let pause_ms = registry.config().tenants / TENANTS_PER_PAUSE_MS;
         self.get(registry, tenant)
@@ -107,5 +107,19 @@ mod tests {
         assert!(!admits(5_001, 19));
         assert!(admits(7, 19));
         assert!(admits(5_001, 20));
+    }
+
+    #[test]
+    fn room_that_another_search_has_made_is_used_during_a_pause() {
+        let registry = QueueRegistry::new(RegistryConfig { tenants: 200, ..config() });
+        let register = |number| registry.tenant(TenantId::from_u128(number)).unwrap();
+        let held = Vec::from_iter((0..200).map(register));
+        let mut cache = TenantCache::default();
+        let mut admits =
+            |number| cache.admit(&registry, TenantId::from_u128(number), MonoTime::ZERO).is_ok();
+        assert!(!admits(5_000));
+        drop(held);
+        register(5_001);
+        assert!(admits(5_000));
     }
 }

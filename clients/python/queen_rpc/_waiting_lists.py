@@ -8,6 +8,10 @@ timer for each list releases calls up to the limit, and raises the limit while t
 A call is *due* once half of the time that it had left at its rejection has passed. Calls are released in
 that order, and a due call does not wait for the limit. While the broker rejects calls, each probe sends
 only a few of the due ones.
+
+A batch can be written in full before its first rejection is read. So the calls beyond a *burst limit* join
+the list unsent, and start a *trial*: the limit doubles at each probe but the first, until the broker
+rejects a call. During a trial, new calls join the list too, which keeps their order.
 """
 
 from asyncio import TimerHandle, get_running_loop
@@ -29,34 +33,58 @@ FEW_CALLS = 64
 # Each probe doubles a lower limit. A higher one grows slowly, so that a batch leaves room in the default
 # backlog of 10,000 calls.
 MANY_CALLS = 4096
+# The first burst limit. It exceeds the default backlog, so that a batch gets a rejection within it.
+BURST_CALLS = 12_288
 PROBE_INTERVAL_MAX_S = 0.25
-# Under a high limit, this share of it is released at once, so that the calls share a write.
-RELEASE_DIVISOR = 128
+# This share of the limit beyond twice FEW_CALLS is released at once, so that the calls share a write.
+RELEASE_DIVISOR = 16
 # A ticket is a due time in microseconds, followed by a serial number of this many bits. A heap of tuples is slower.
 SERIAL_BITS = 40
 
 
 class WaitingList:
-    def __init__(self, name: bytes, started: Counter[bytes], backoffs: int) -> None:
+    def __init__(self, name: bytes, started: Counter[bytes]) -> None:
         self.calls: dict[int, Call] = {}  # By ticket.
         self._name = name
         self._started = started
         self._order: list[int] = []  # A heap of tickets, some of them removed.
+        self._first_due_at = inf  # No call is due before this, which is cheaper to check than the heap.
         self._serials = count(1)
         self._vacancies = 0  # The ended calls that have yet to release one.
         self._limit: float = FEW_CALLS
-        self._backoffs = backoffs
+        self._burst_limit: float = BURST_CALLS
+        self._is_trial = False
+        self._backoffs = 0
         self._was_rejected = False  # Since the last probe.
         self._timer: TimerHandle | None = None
         self._probe_at = inf
 
     def add(self, call: "Call", due_at: float) -> None:
-        call.ticket = (int(due_at * 1e6) << SERIAL_BITS) + next(self._serials)
-        self.calls[call.ticket] = call
-        heappush(self._order, call.ticket)
+        self._insert(call, due_at)
         self._limit = max(self._sent() / 2, FEW_CALLS)
         self._vacancies = 0
         self._was_rejected = True
+        self._is_trial = False
+
+    def hold(self, call: "Call", due_at: float) -> bool:
+        if self._sent() <= self._burst_limit and not (self._is_trial and self.calls):
+            return False
+        if not self.calls:
+            self._limit = self._burst_limit
+            self._vacancies = 0
+            self._is_trial = self._was_rejected = True
+        self._insert(call, due_at)
+        return True
+
+    def _insert(self, call: "Call", due_at: float) -> None:
+        if not self.calls:
+            self.stop()
+            self._backoffs = max(call.backoffs, 1)
+        call.ticket = (int(due_at * 1e6) << SERIAL_BITS) + next(self._serials)
+        self.calls[call.ticket] = call
+        heappush(self._order, call.ticket)
+        if due_at < self._first_due_at:
+            self._first_due_at = due_at
         if due_at < self._probe_at:
             self._schedule_probe()
 
@@ -66,11 +94,11 @@ class WaitingList:
             if len(self._order) > 2 * len(self.calls):
                 self._order = list(self.calls)
                 heapify(self._order)
-        elif self._next_due_at() <= monotonic():
+        elif self._first_due_at <= (now := monotonic()) and self._next_due_at() <= now:
             self._release()
         elif self._sent() + self._vacancies < self._limit:
             self._vacancies += 1
-            if self._vacancies > self._limit // RELEASE_DIVISOR:
+            if self._vacancies > (self._limit - 2 * FEW_CALLS) / RELEASE_DIVISOR:
                 vacancies, self._vacancies = self._vacancies, 0
                 for _ in range(vacancies):
                     self._release()
@@ -80,11 +108,14 @@ class WaitingList:
             self._release()
 
     def stop(self) -> None:
+        self._probe_at = inf
         if self._timer:
             self._timer.cancel()
 
     def probe(self) -> None:
-        if not self._was_rejected and self._sent() < self._limit + 1:
+        if not self._was_rejected and self._is_trial:
+            self._limit = self._burst_limit = 2 * self._limit
+        elif not self._was_rejected and self._sent() < self._limit + 1:
             self._limit = max(min(2 * self._limit, MANY_CALLS), self._limit + FEW_CALLS)
         due_left = FEW_CALLS if self._was_rejected else inf
         self._was_rejected = False
@@ -106,7 +137,8 @@ class WaitingList:
     def _next_due_at(self) -> float:
         while self._order and self._order[0] not in self.calls:
             heappop(self._order)
-        return (self._order[0] >> SERIAL_BITS) / 1e6 if self._order else inf
+        self._first_due_at = (self._order[0] >> SERIAL_BITS) / 1e6 if self._order else inf
+        return self._first_due_at
 
     def _release(self) -> None:
         while self._order:
@@ -126,19 +158,23 @@ class WaitingList:
 
 
 class WaitingLists:
-    """Exists from the first `overloaded` until no call is in progress, so other calls are not counted."""
+    """Exists from the first `overloaded` or burst until no call is in progress, so other calls are not counted."""
 
     def __init__(self, calls: Iterable["Call"]) -> None:
         self._started = Counter(call.name for call in calls)  # Includes the calls that wait.
         self._lists: dict[bytes, WaitingList] = {}
 
     def add(self, call: "Call", due_at: float) -> None:
-        waiting = self._lists.get(call.name)
-        if not (waiting and waiting.calls):
-            if waiting:
-                waiting.stop()
-            waiting = self._lists[call.name] = WaitingList(call.name, self._started, call.backoffs)
-        waiting.add(call, due_at)
+        self._list_of(call.name).add(call, due_at)
+
+    def hold(self, call: "Call", due_at: float) -> bool:
+        """Adds a call that has just started if it is beyond the burst limit, and returns whether it is."""
+        return self._list_of(call.name).hold(call, due_at)
+
+    def _list_of(self, name: bytes) -> WaitingList:
+        if name not in self._lists:
+            self._lists[name] = WaitingList(name, self._started)
+        return self._lists[name]
 
     def on_started(self, call: "Call") -> None:
         self._started[call.name] += 1
@@ -146,14 +182,16 @@ class WaitingLists:
     def on_ended(self, call: "Call") -> None:
         name = call.name
         self._started[name] -= 1
-        if waiting := self._lists.get(name):
+        if (waiting := self._lists.get(name)) and waiting.calls:
             waiting.on_ended(call)
             if not waiting.calls:
-                self._lists.pop(name).stop()
+                waiting.stop()
         if not self._started[name]:
             del self._started[name]
+            self._lists.pop(name, None)
 
     def release_all(self) -> None:
         """For the end of a session, because the limits say nothing about the next broker."""
         for waiting in self._lists.values():
             waiting.release_all()
+            waiting.stop()

@@ -16,7 +16,7 @@ use crate::outbox::Outgoing;
 use crate::session::{Call, Session};
 use crate::tokens::Renewal;
 use crate::transport::{Broker, Credentials, without_credentials};
-use crate::waiting_lists::{Rejected, ServiceKey};
+use crate::waiting_lists::{ServiceKey, Waiting};
 use crate::{Callback, Error, Options, connection};
 use queen_wire::UNSUPPORTED_VERSION;
 
@@ -132,8 +132,7 @@ impl Connector {
         attempt: impl Fn(Arc<Session>) -> F,
     ) -> Result<T, Error> {
         let start_by = call.options.start_by.filter(|start_by| *start_by < call.deadline);
-        let service = Some(&*call.content.name);
-        match self.retry(service, start_by.unwrap_or(call.deadline), attempt).await {
+        match self.retry(Some(call), start_by.unwrap_or(call.deadline), attempt).await {
             Err(Error::Unavailable(_)) if start_by.is_some() && self.state().session.is_some() => {
                 Err(Error::ServiceOverloaded)
             }
@@ -142,16 +141,25 @@ impl Connector {
     }
 
     /// Repeats an operation until it is executed, fails permanently or reaches its deadline.
-    /// After `overloaded`, it waits in the list of its `service`.
+    /// After `overloaded`, or beyond a burst limit, a `call` waits in the list of its service.
     pub(crate) async fn retry<T, F: Future<Output = Result<T, Error>>>(
         self: &Arc<Self>,
-        service: Option<&str>,
+        call: Option<&Call>,
         deadline: Instant,
         attempt: impl Fn(Arc<Session>) -> F,
     ) -> Result<T, Error> {
         let mut backoff = Backoff::default();
         let mut backoffs = 0;
         let mut reason = None;
+        let started = Instant::now();
+        let mut new_call = call.filter(|call| call.can_be_held());
+        // The first wait counts from the start, so that a rejected call stays ahead of later ones
+        // that were not sent.
+        let waiting = |call: &Call, backoffs| {
+            let since = if backoffs == 0 { started } else { Instant::now() };
+            let due_at = deadline - (deadline - since) / 2;
+            Waiting { service: ServiceKey::new(&call.content.name), due_at, backoffs }
+        };
         loop {
             let current = self.state().session.clone();
             let session = match current {
@@ -165,12 +173,19 @@ impl Connector {
                     Err(_) => break,
                 },
             };
+            if let Some(released) = new_call.take().and_then(|it| session.hold(|| waiting(it, 0))) {
+                drop(session);
+                if timeout_at(deadline, released).await.is_err() || Instant::now() >= deadline {
+                    return Err(Error::Unavailable("too many calls are in progress".to_owned()));
+                }
+                continue;
+            }
             match attempt(session).await {
                 Err(Error::Unavailable(latest)) => reason = Some(latest),
                 outcome => return outcome,
             }
-            let full_service = service.filter(|_| reason.as_deref().is_some_and(is_overloaded));
-            match full_service.and_then(|service| self.add_waiting(service, deadline, backoffs)) {
+            let rejected = call.filter(|_| reason.as_deref().is_some_and(is_overloaded));
+            match rejected.and_then(|call| self.add_waiting(&waiting(call, backoffs))) {
                 Some(released) => _ = timeout_at(deadline, released).await,
                 None => sleep_until(backoff.next_attempt().min(deadline)).await,
             }
@@ -182,15 +197,9 @@ impl Connector {
         Err(Error::Unavailable(reason.unwrap_or_else(|| "cannot connect in time".to_owned())))
     }
 
-    fn add_waiting(
-        &self,
-        service: &str,
-        deadline: Instant,
-        backoffs: u32,
-    ) -> Option<oneshot::Receiver<()>> {
+    fn add_waiting(&self, call: &Waiting) -> Option<oneshot::Receiver<()>> {
         let session = self.state().session.clone()?;
-        let due_at = deadline - (deadline - Instant::now()) / 2;
-        session.add_waiting(&Rejected { service: ServiceKey::new(service), due_at, backoffs })
+        session.add_waiting(call)
     }
 
     /// Returns the current session, or the result of the next attempt to open one.

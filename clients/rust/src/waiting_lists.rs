@@ -9,6 +9,11 @@
 //! A call is *due* once half of the time that it had left at its rejection has passed. Calls are
 //! released in that order, and a due call does not wait for the limit. While the broker rejects
 //! calls, each probe sends only a few of the due ones.
+//!
+//! A batch can be written in full before its first rejection is read. So the calls beyond a *burst
+//! limit* join the list unsent, and start a *trial*: the limit doubles at each probe but the first,
+//! until the broker rejects a call. During a trial, new calls join the list too, which keeps their
+//! order.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -25,8 +30,12 @@ const FEW_CALLS: usize = 64;
 /// Each probe doubles a lower limit. A higher one grows slowly, so that a batch leaves room in the
 /// default backlog of 10,000 calls.
 const MANY_CALLS: usize = 4096;
-/// Under a high limit, this share of it is released at once, so that the calls share a write.
-const RELEASE_DIVISOR: usize = 128;
+/// The first burst limit. It exceeds the default backlog, so that a batch gets a rejection within
+/// it.
+const BURST_CALLS: usize = 12_288;
+/// This share of the limit beyond twice [`FEW_CALLS`] is released at once, so that the calls share
+/// a write.
+const RELEASE_DIVISOR: usize = 16;
 const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
@@ -40,8 +49,8 @@ impl ServiceKey {
     }
 }
 
-/// A call that has been rejected.
-pub(crate) struct Rejected {
+/// A call that is to wait.
+pub(crate) struct Waiting {
     pub(crate) service: ServiceKey,
     pub(crate) due_at: Instant,
     /// The number of its earlier rejections.
@@ -55,6 +64,9 @@ struct WaitingList {
     last_ticket: u64,
     sent: usize,
     limit: usize,
+    /// How often trials have doubled the burst limit.
+    burst_doublings: u32,
+    is_trial: bool,
     /// The ended calls that have yet to release one.
     vacancies: usize,
     backoffs: u32,
@@ -64,16 +76,35 @@ struct WaitingList {
 }
 
 impl WaitingList {
-    fn add(&mut self, call: &Rejected, now: Instant) -> oneshot::Receiver<()> {
+    fn add(&mut self, call: &Waiting, now: Instant) -> oneshot::Receiver<()> {
+        self.limit = FEW_CALLS.max(self.sent / 2);
+        (self.vacancies, self.was_rejected, self.is_trial) = (0, true, false);
+        self.insert(call, now)
+    }
+
+    fn hold(&mut self, call: &Waiting, now: Instant) -> Option<oneshot::Receiver<()>> {
+        let is_in_trial = self.is_trial && !self.calls.is_empty();
+        if self.sent < self.burst_limit() && !is_in_trial {
+            return None;
+        }
+        if self.calls.is_empty() {
+            self.limit = self.burst_limit();
+            (self.vacancies, self.was_rejected, self.is_trial) = (0, true, true);
+        }
+        Some(self.insert(call, now))
+    }
+
+    fn burst_limit(&self) -> usize {
+        BURST_CALLS.saturating_mul(2usize.saturating_pow(self.burst_doublings))
+    }
+
+    fn insert(&mut self, call: &Waiting, now: Instant) -> oneshot::Receiver<()> {
         if self.calls.is_empty() {
             (self.backoffs, self.probe_at) = (call.backoffs, None);
         }
         let (sender, released) = oneshot::channel();
         self.last_ticket += 1;
         self.calls.insert((call.due_at, self.last_ticket), sender);
-        self.limit = FEW_CALLS.max(self.sent / 2);
-        self.vacancies = 0;
-        self.was_rejected = true;
         if self.probe_at.is_none_or(|probe_at| call.due_at < probe_at) {
             self.schedule_probe(now);
         }
@@ -97,7 +128,7 @@ impl WaitingList {
             return;
         }
         self.vacancies += usize::from(self.sent + self.vacancies < self.limit);
-        if self.vacancies > self.limit / RELEASE_DIVISOR {
+        if self.vacancies > self.limit.saturating_sub(2 * FEW_CALLS) / RELEASE_DIVISOR {
             for _ in 0..mem::take(&mut self.vacancies) {
                 self.release(|_| true);
             }
@@ -107,7 +138,10 @@ impl WaitingList {
     fn probe(&mut self, now: Instant) {
         self.vacancies = 0;
         let was_rejected = mem::take(&mut self.was_rejected);
-        if !was_rejected && self.sent <= self.limit {
+        if !was_rejected && self.is_trial {
+            self.burst_doublings += 1;
+            self.limit = self.burst_limit();
+        } else if !was_rejected && self.sent <= self.limit {
             self.limit = MANY_CALLS.min(2 * self.limit).max(self.limit + FEW_CALLS);
         }
         self.backoffs = self.backoffs.saturating_add(1);
@@ -136,8 +170,8 @@ impl WaitingList {
     }
 }
 
-/// Is empty until the first `overloaded`, and again once no call is in progress. Calls are counted
-/// only in between.
+/// Is empty until the first `overloaded` or burst, and again once no call is in progress. Calls are
+/// counted only in between.
 #[derive(Default)]
 pub(crate) struct WaitingLists {
     lists: HashMap<ServiceKey, WaitingList>,
@@ -150,17 +184,44 @@ impl WaitingLists {
     /// each call that awaits its outcome.
     pub(crate) fn add(
         &mut self,
-        call: &Rejected,
+        call: &Waiting,
         sent: impl Iterator<Item = ServiceKey>,
         now: Instant,
     ) -> oneshot::Receiver<()> {
+        self.change(call.service, sent, |list| list.add(call, now))
+    }
+
+    /// Like [`Self::add`] for a new call, if it is beyond the burst limit.
+    pub(crate) fn hold(
+        &mut self,
+        call: &Waiting,
+        sent: impl Iterator<Item = ServiceKey>,
+        now: Instant,
+    ) -> Option<oneshot::Receiver<()>> {
+        self.change(call.service, sent, |list| list.hold(call, now))
+    }
+
+    /// Whether [`Self::hold`] can add a call, if the session has `sent` calls to all services.
+    pub(crate) fn may_hold(&self, sent: usize) -> bool {
+        sent >= BURST_CALLS || self.next_probe.is_some()
+    }
+
+    fn change<T>(
+        &mut self,
+        service: ServiceKey,
+        sent: impl Iterator<Item = ServiceKey>,
+        change: impl FnOnce(&mut WaitingList) -> T,
+    ) -> T {
         if self.lists.is_empty() {
             sent.for_each(|service| self.lists.entry(service).or_default().sent += 1);
         }
-        let list = self.lists.entry(call.service).or_default();
-        let released = list.add(call, now);
+        let list = self.lists.entry(service).or_default();
+        let result = change(list);
         self.next_probe = self.next_probe.into_iter().chain(list.probe_at).min();
-        released
+        if list.is_unused() {
+            self.lists.remove(&service);
+        }
+        result
     }
 
     pub(crate) fn on_sent(&mut self, service: ServiceKey) {
@@ -215,7 +276,7 @@ mod tests {
         due_in: Duration,
     ) -> Vec<oneshot::Receiver<()>> {
         let now = Instant::now();
-        let call = Rejected { service: ServiceKey::new("q"), due_at: now + due_in, backoffs: 0 };
+        let call = Waiting { service: ServiceKey::new("q"), due_at: now + due_in, backoffs: 0 };
         let sent = repeat_n(ServiceKey::new(sent.0), sent.1);
         (0..count).map(|_| lists.add(&call, sent.clone(), now)).collect()
     }
@@ -267,11 +328,31 @@ mod tests {
     #[test]
     fn calls_are_released_in_groups_under_a_high_limit() {
         let mut lists = WaitingLists::default();
-        let batch = reject(&mut lists, ("q", 10_000), 100, HOUR);
-        (0..5039).for_each(|_| lists.on_ended(ServiceKey::new("q")));
+        let batch = reject(&mut lists, ("q", 10_000), 1000, HOUR);
+        (0..5304).for_each(|_| lists.on_ended(ServiceKey::new("q")));
         assert_eq!(released(&batch), 0);
         lists.on_ended(ServiceKey::new("q"));
-        assert_eq!(released(&batch), 40);
+        assert_eq!(released(&batch), 305);
+    }
+
+    #[test]
+    fn burst_limit_doubles_until_a_rejection() {
+        let (mut lists, service, now) =
+            (WaitingLists::default(), ServiceKey::new("q"), Instant::now());
+        let call = Waiting { service, due_at: now + HOUR, backoffs: 0 };
+        let hold =
+            |lists: &mut WaitingLists| lists.hold(&call, repeat_n(service, BURST_CALLS), now);
+        let batch = Vec::from_iter((0..3 * BURST_CALLS).map(|_| hold(&mut lists).unwrap()));
+        probe(&mut lists);
+        assert_eq!(released(&batch), 0);
+        probe(&mut lists);
+        assert_eq!(released(&batch), BURST_CALLS);
+        assert!(hold(&mut lists).is_some());
+        (0..BURST_CALLS - 1).for_each(|_| lists.on_sent(service));
+        let _rejected = reject(&mut lists, ("q", 0), 1, HOUR);
+        (0..2).for_each(|_| probe(&mut lists));
+        assert_eq!(released(&batch), BURST_CALLS);
+        assert!(hold(&mut lists).is_none());
     }
 
     #[test]

@@ -124,6 +124,27 @@ def test_waiting_calls_and_streams_move_to_the_next_session(queen_url):
     run(queen_url, test)
 
 
+def test_calls_beyond_the_burst_limit_are_sent_once_and_in_order(queen_url, monkeypatch):
+    async def test(client, other):
+        # The limit would rise if the broker were slow to answer.
+        monkeypatch.setattr(WaitingList, "probe", lambda _: None)
+        monkeypatch.setattr("queen_rpc._calls.BURST_CALLS", 300, raising=False)
+        monkeypatch.setattr("queen_rpc._waiting_lists.BURST_CALLS", 300, raising=False)
+        await client.members("q")
+        sent, send = [], Call.send
+        monkeypatch.setattr(Call, "send", lambda call, *rest: sent.append(int(call.body[2])) or send(call, *rest))
+        tasks = start(client, "q", range(2000))
+        unheld = start(client, "q", [-1], routing_key="key") + start(client, "another", [-2])
+        await rejections(client, 301 - CAPACITY)
+        assert sent == [*range(300), -1, -2]
+        await cancel([*unheld, tasks.pop()])
+        await serve(other)
+        assert await asyncio.gather(*tasks) == list(range(1999))
+        assert sent[302:] == list(range(CAPACITY, 1999))
+
+    run(queen_url, test)
+
+
 def test_close_fails_waiting_calls(queen_url):
     async def test(client, _other):
         tasks = start(client, "q", range(500))
@@ -134,13 +155,17 @@ def test_close_fails_waiting_calls(queen_url):
     run(queen_url, test)
 
 
+def fake_call():
+    return SimpleNamespace(backoffs=1, resubmit=lambda: None)
+
+
 def released_by_probes(sent, waiting, due_at, probes):
     """Returns how many calls have been released after each probe, if none is rejected again or ends."""
 
     async def main():
-        calls = WaitingList(b"q", Counter({b"q": sent + waiting}), 0)
+        calls = WaitingList(b"q", Counter({b"q": sent + waiting}))
         for _ in range(waiting):
-            calls.add(SimpleNamespace(resubmit=lambda: None), due_at)
+            calls.add(fake_call(), due_at)
         return [calls.probe() or waiting - len(calls.calls) for _ in range(probes)]
 
     return asyncio.run(main())
@@ -150,6 +175,19 @@ def test_limit_doubles_until_it_is_high():
     assert released_by_probes(0, 5000, monotonic() + HOURS, 8) == [64, 128, 256, 512, 1024, 2048, 4096, 4160]
 
 
+def test_burst_limit_doubles_without_a_rejection():
+    async def main():
+        started = Counter[bytes]()
+        calls = WaitingList(b"q", started)
+        for _ in range(50_000):
+            started[b"q"] += 1
+            calls.hold(fake_call(), monotonic() + HOURS)
+        sent = [calls.probe() or 50_000 - len(calls.calls) for _ in range(4)]
+        return sent, calls.hold(fake_call(), monotonic() + HOURS)
+
+    assert asyncio.run(main()) == ([12_288, 24_576, 49_152, 50_000], False)
+
+
 def test_all_due_calls_are_sent_once_the_rejections_stop():
     assert released_by_probes(CAPACITY, 1000, monotonic(), 2) == [64, 1000]
 
@@ -157,17 +195,17 @@ def test_all_due_calls_are_sent_once_the_rejections_stop():
 def test_calls_are_released_in_groups_under_a_high_limit():
     async def main():
         started = Counter({b"q": 11_000})
-        calls = WaitingList(b"q", started, 0)
+        calls = WaitingList(b"q", started)
         for _ in range(1000):
-            calls.add(SimpleNamespace(resubmit=lambda: None), monotonic() + HOURS)
+            calls.add(fake_call(), monotonic() + HOURS)
         left = []
-        for _ in range(5000 + 80):
+        for _ in range(5000 + 610):
             started[b"q"] -= 1
             calls.on_ended(SimpleNamespace(ticket=0))
             left.append(len(calls.calls))
         return set(left)
 
-    assert asyncio.run(main()) == {1000, 960, 920}
+    assert asyncio.run(main()) == {1000, 695, 390}
 
 
 @pytest.mark.parametrize("name", ["timers", "probes", "growth", "order", "ending"])

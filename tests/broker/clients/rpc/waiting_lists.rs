@@ -4,11 +4,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use queen_rpc::{Client, Error, Options, RequestOptions};
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::fake_broker::{FakeSession, each_fake};
+use super::fake_broker::{FakeBroker, FakeSession, each_fake};
 use super::*;
 
 /// Half of it outlasts any test, so no call is sent merely because it is due.
@@ -68,6 +68,37 @@ fn rust_calls_and_streams_outlast_a_backlog_that_another_client_has_filled() {
             timeout(DEADLINE, calls.join_all()).await.unwrap();
         }
     });
+}
+
+#[test]
+fn rust_holds_back_a_burst_until_it_sees_no_rejection() {
+    const BURST_CALLS: usize = 12_288;
+    const CALLS: usize = BURST_CALLS + 500;
+    let fake = FakeBroker::start();
+    let url = fake.url.clone();
+    // With one thread, all calls start before the session's task runs.
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    let caller = std::thread::spawn(move || {
+        runtime.block_on(async {
+            let client = Client::new(&[url], Options::default()).unwrap();
+            client.request::<usize>("first", 0, HOURS).await.unwrap();
+            let calls = (0..=CALLS).map(|payload| {
+                let (client, service) =
+                    (client.clone(), if payload < CALLS { "q" } else { "last" });
+                async move { client.request::<usize>(service, payload, HOURS).await }
+            });
+            JoinSet::from_iter(calls).join_all().await
+        })
+    });
+    let (mut session, _) = fake.accept();
+    let first = session.expect("call");
+    session.echo(&first);
+    let calls = expect_calls(&mut session, CALLS + 1);
+    assert_eq!(calls.iter().position(|call| call["name"] == "last"), Some(BURST_CALLS));
+    let batch = calls.iter().filter(|call| call["name"] == "q");
+    assert!(batch.enumerate().all(|(payload, call)| call["payload"] == payload));
+    drop(session);
+    caller.join().unwrap();
 }
 
 #[test]

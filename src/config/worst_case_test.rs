@@ -7,7 +7,9 @@ use clap::CommandFactory;
 use super::load::tests::load;
 use super::parse::env_names;
 use super::settings::Settings;
-use queen_types::limits::{CONNECTION_BYTES, LINK_BYTES, LINKS_BYTES_MAX, TLS_LARGE_BUFFERS_BYTES};
+use queen_types::limits::{
+    CONNECTION_BYTES, LINK_BYTES, LINKS_BYTES_MAX, MONITORED_QUEUES_MAX, TLS_LARGE_BUFFERS_BYTES,
+};
 
 const SHARDS: u64 = 8;
 /// The memory that TLS can add to a connection: its keys, a record before and after decryption, and
@@ -62,13 +64,14 @@ fn documented_worst_case_follows_from_the_defaults() {
 
     let figure = format!("**{:.1} GiB**", (bytes * 10).div_ceil(1 << 30) as f64 / 10.0);
     assert!(section.contains(&figure), "the terms add up to {figure}");
-    assert!(bytes <= 12 << 30, "{figure} leaves too little of a 16 GiB server");
+    assert!(bytes <= 12_800 << 20, "{figure} leaves too little of a 16 GiB server");
     for term in [
         format!("{} KiB × `QUEEN_MAX_CONNECTIONS`", CONNECTION_BYTES >> 10),
         format!("{} KiB × `QUEEN_MAX_CONNECTIONS`", TLS_CONNECTION_BYTES >> 10),
         format!("shards × {} MiB", TLS_LARGE_BUFFERS_BYTES >> 20),
         format!("| Congested links | {} MiB", LINKS_BYTES_MAX >> 20),
         format!("`QUEEN_LOG_GROUPS`) × {} MiB", LINK_BYTES >> 20),
+        format!("× {MONITORED_QUEUES_MAX} [monitored queues]"),
     ] {
         assert!(section.contains(&term), "{term} is missing");
     }

@@ -296,6 +296,9 @@ def main():
     other_builds = {name: queen_systems(program, clients, options.data_dir) for name, program in options.other_broker}
     if options.prepare:
         return
+    if "replay" in options.workloads and run([*clients["generator"], "has-io-uring"]).returncode:
+        print("skipping the part `replay`, whose generator needs io_uring", flush=True)
+        del options.workloads["replay"]
     setup = describe_setup(options, systems)
     results = {"setup": setup, "parts": {}}
     path = options.out and next_results_path(options.out, setup)

@@ -487,9 +487,6 @@ class FixedResponse:
 
     clients: dict
 
-    def is_supported(self):
-        return check_output([*self.clients["generator"], "has-io-uring"], text=True) == "true\n"
-
     def start(self, request_bytes):
         port = free_port()
         return listening("http", port, CPUS[:1], [*self.clients["generator"], "fixed", port, request_bytes], {})
@@ -557,7 +554,6 @@ def peer_systems(nats_server, redis_server, clients, data_dir):
         "polling-relay": Reference(clients, "relay", "polling-relay"),
         "grpc-one-core": Reference(clients, "grpc", "grpc", CPUS[-1]),
         "grpc-two-cores": Reference(clients, "grpc", "grpc"),
+        "fixed-response": FixedResponse(clients),
     }
-    if "generator" in clients and FixedResponse(clients).is_supported():
-        systems["fixed-response"] = FixedResponse(clients)
     return systems | ({"jetstream-fsync": with_fsync} if with_fsync.is_supported() else {})

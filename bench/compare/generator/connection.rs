@@ -1,7 +1,8 @@
 //! One connection, which follows the steps of the plan or answers calls.
 
-use std::io::{Read, Write};
+use std::io::Write;
 use std::net::TcpStream;
+use std::os::fd::AsRawFd;
 use std::sync::LazyLock;
 
 use memchr::memmem::{self, Finder};
@@ -10,6 +11,7 @@ use memchr::{memchr, memrchr};
 use crate::calls;
 use crate::plan::{Plan, Protocol, Step};
 use crate::responses::{self, check};
+use crate::ring::Ring;
 
 const INPUT_BYTES: usize = 1 << 20;
 
@@ -30,44 +32,58 @@ impl Output {
     }
 }
 
-pub struct Connection<'a> {
-    input: Vec<u8>,
+pub struct Connection {
+    /// The length of the incomplete response at the start of the input buffer, which the ring has.
     input_bytes: usize,
-    client: Client<'a>,
+    client: Client,
 }
 
-impl<'a> Connection<'a> {
-    pub fn start(plan: &'a Plan, socket: TcpStream, first_step: usize) -> Self {
+impl Connection {
+    pub fn start(
+        plan: &'static Plan,
+        socket: TcpStream,
+        first_step: usize,
+        ring: &mut Ring,
+    ) -> Self {
         let output = Output { socket, unsent: Vec::new() };
         let step = &plan.steps[first_step];
-        let mut client = Client { plan, output, step, responses: 0, response_bytes: 0, serial: 0 };
+        let mut client =
+            Client { plan, output, step, request: &[], responses: 0, response_bytes: 0, serial: 0 };
         client.send(b"");
-        Self { input: vec![0; INPUT_BYTES], input_bytes: 0, client }
+        let mut connection = Self { input_bytes: 0, client };
+        connection.resume(vec![0; INPUT_BYTES], ring);
+        connection
     }
 
-    /// Reads once from the socket, which must be readable. Returns the completed operations.
-    pub fn receive(&mut self) -> usize {
+    /// Handles the `bytes` that were added to `input`. Returns the completed operations.
+    pub fn on_received(&mut self, mut input: Vec<u8>, bytes: usize, ring: &mut Ring) -> usize {
         let client = &mut self.client;
-        let read = client.output.socket.read(&mut self.input[self.input_bytes..]).expect("receive");
-        assert!(read > 0, "the server closed a connection, or a response is too long");
-        let filled = self.input_bytes + read;
+        let filled = self.input_bytes + bytes;
         let mut start = 0;
         let mut operations = 0;
-        while let Some(length) = client.response_length(&self.input[start..filled]) {
-            operations += client.handle(&self.input[start..start + length]);
+        while let Some(length) = client.response_length(&input[start..filled]) {
+            operations += client.handle(&input[start..start + length]);
             start += length;
         }
-        self.input.copy_within(start..filled, 0);
+        input.copy_within(start..filled, 0);
         self.input_bytes = filled - start;
         client.output.flush();
+        self.resume(input, ring);
         operations
+    }
+
+    fn resume(&mut self, input: Vec<u8>, ring: &mut Ring) {
+        let request = std::mem::take(&mut self.client.request);
+        ring.exchange(self.client.output.socket.as_raw_fd(), request, input, self.input_bytes);
     }
 }
 
-struct Client<'a> {
-    plan: &'a Plan,
+struct Client {
+    plan: &'static Plan,
     output: Output,
-    step: &'a Step,
+    step: &'static Step,
+    /// The prebuilt bytes to send next, if any.
+    request: &'static [u8],
     /// Received for the current step.
     responses: usize,
     response_bytes: usize,
@@ -75,7 +91,7 @@ struct Client<'a> {
     serial: u32,
 }
 
-impl Client<'_> {
+impl Client {
     fn response_length(&self, input: &[u8]) -> Option<usize> {
         match self.plan.protocol {
             Protocol::Http => responses::http(input),
@@ -115,11 +131,11 @@ impl Client<'_> {
         step.operations
     }
 
-    /// Sends the request of the current step.
+    /// Queues the request of the current step.
     fn send(&mut self, previous_response: &[u8]) {
         let request = &self.step.request;
         if !self.step.is_ack {
-            self.output.socket.write_all(request).expect("send");
+            self.request = request;
         } else if self.plan.protocol == Protocol::Http {
             append_ack(request, previous_response, &mut self.output.unsent);
         } else {

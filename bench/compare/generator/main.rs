@@ -11,15 +11,16 @@ mod connection;
 mod fixed;
 mod plan;
 mod responses;
+mod ring;
 
+use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-use rustix::buffer::spare_capacity;
-use rustix::event::epoll;
-use rustix::time::{ClockId, Timespec, clock_gettime};
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::connection::Connection;
 use crate::plan::Plan;
+use crate::ring::{Completion, Ring, SOCKETS_MAX};
 
 fn main() {
     let arguments = Vec::from_iter(std::env::args().skip(1));
@@ -28,31 +29,35 @@ fn main() {
         ["fixed", port, bytes] => {
             fixed::serve(port.parse().expect("a port"), bytes.parse().expect("a size"));
         }
-        ["has-io-uring"] => println!("{}", fixed::new_ring().is_ok()),
+        ["has-io-uring"] => std::process::exit(Ring::new().is_err().into()),
         _ => panic!("usage: replay | fixed PORT REQUEST_BYTES | has-io-uring"),
     }
 }
 
 fn replay() {
     let (plan, sockets) = Plan::read();
-    let poll = epoll::create(epoll::CreateFlags::empty()).expect("create epoll");
-    let mut connections = Vec::new();
-    for (index, (socket, first_step)) in sockets.into_iter().enumerate() {
-        let data = epoll::EventData::new_u64(index as u64);
-        epoll::add(&poll, &socket, data, epoll::EventFlags::IN).expect("register a socket");
-        connections.push(Connection::start(&plan, socket, first_step));
+    let plan = &*Box::leak(Box::new(plan));
+    let mut ring = Ring::new().expect("io_uring");
+    // By descriptor.
+    let mut connections = Vec::from_iter((0..SOCKETS_MAX).map(|_| None));
+    for (socket, first_step) in sockets {
+        let slot = &mut connections[socket.as_raw_fd() as usize];
+        *slot = Some(Connection::start(plan, socket, first_step, &mut ring));
     }
-    let mut events = Vec::with_capacity(256);
+    let mut completions = Vec::new();
     let mut run_for = |duration| {
-        let timeout = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
         let started = Instant::now();
         let mut operations = 0;
         // A stalled host must not give a rate of zero.
         while started.elapsed() < duration || operations == 0 {
             assert!(started.elapsed() < duration + Duration::from_secs(60), "no response");
-            epoll::wait(&poll, spare_capacity(&mut events), Some(&timeout)).expect("wait");
-            for event in events.drain(..) {
-                operations += connections[event.data.u64() as usize].receive();
+            ring.wait(&mut completions);
+            for completion in completions.drain(..) {
+                let Completion::Received(socket, input, bytes) = completion else {
+                    panic!("a connection has failed, or the server has closed it");
+                };
+                let connection = connections[socket as usize].as_mut().expect("a connection");
+                operations += connection.on_received(input, bytes, &mut ring);
             }
         }
         (operations as f64, started.elapsed().as_secs_f64())

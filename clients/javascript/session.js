@@ -6,7 +6,7 @@ import { parseJson } from "./payloads.js";
 import { platform } from "./platform.js";
 
 const VERSION = 2;
-const LIBRARY = { library: "queen-javascript", libraryVersion: "0.7.5" };
+const LIBRARY = { library: "queen-javascript", libraryVersion: "0.8.0" };
 // A short batch lets the broker work on it while the client prepares the next.
 const BATCH_FRAMES = 32;
 // Calls stay in the outbox while the socket buffers more than this. There they can still be withdrawn.

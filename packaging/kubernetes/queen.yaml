@@ -76,7 +76,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: queen}
       containers:
         - name: queen
-          image: registry.example.com/queen:0.7.5
+          image: registry.example.com/queen:0.8.0
           ports:
             - {name: http, containerPort: 6632}
           env:

@@ -22,7 +22,7 @@ from orjson import dumps
 from ._error_codes import ErrorCode
 
 VERSION = 2
-LIBRARY = {"library": "queen-python", "libraryVersion": "0.7.5"}
+LIBRARY = {"library": "queen-python", "libraryVersion": "0.8.0"}
 # Type, flags, length of the name, id, member, value, and lengths of the headers and the payload.
 HEADER = Struct("<BBHIIIII")
 CALL, REPLY, ERROR, FAILURE, END, CANCEL, RECIPIENTS, CREDIT, PUBLISH, MESSAGE, GAP = range(1, 12)

@@ -1,4 +1,4 @@
-"""Generates the charts and tables of the README and docs/reference/benchmarks.md from bench/results.
+"""Generates the charts and tables of the README, docs/reference/benchmarks.md and bench/results/README.md.
 
 Each row comes from the newest version with which it was measured. Of that version's runs, it shows the one that is
 least favourable to queen, and so does each end of its range.
@@ -16,6 +16,8 @@ PARTS = (
     "load isolation keys clients payloads tls polling relay grpc topics queues cycles http replay scaling durable"
     " jobs bullmq memory"
 ).split()
+# The sections of bench/results/README.md. The manual has the others.
+DETAILS = "replay builds http payloads tls polling keys relay grpc jobs".split()
 # Follows the version of a build that has changes since that release.
 UNRELEASED = "+dev"
 WIDTH = 720
@@ -84,6 +86,15 @@ TABLE_ROWS = [
     "Durable push, 64 clients",
     "Durable push, 1 client",
 ]
+# The name of each row in the README's table of lists, and the end of its workload's name in the part `replay`.
+LIST_ROWS = {
+    "Single pushes": "^single pushes",
+    "16 pipelined pushes": "^16 pipelined pushes",
+    "The same with random JSON, scattered over 64 queues": "scattered over 64 queues",
+    "Push and pop of 4 KiB": "push and pop of 4 KiB",
+    "Push and pop, batches of 100": "batches of 100, varied records",
+    "The same with random JSON, 32 queues": "push and pop, batches of 100, random JSON, 32 queues",
+}
 UNEVEN = "8 workers, one call at a time each, 100 calls/s. Calls take 2 ms, but every 50th takes 500 ms."
 
 
@@ -317,6 +328,15 @@ def readme_table(named_rows, versions):
     return markdown(["Workload", "queen", "Compared with", "Ratio (range)", "Result"], lines, 1)
 
 
+def readme_lists_table(rows):
+    lines = []
+    for name, workload in LIST_ROWS.items():
+        for row in select(rows, f"{workload}$", "/s$", "^Valkey list"):
+            rates = [quantity(row, row[side]) for side in ("queen", "other")]
+            lines.append([name, *rates, describe_ratio(row), VERDICTS[verdict(row)]])
+    return markdown(["Workload", "queen", "Valkey list", "Ratio (range)", "Result"], lines, 1)
+
+
 def readme_scaling(rows):
     """Says which rows use one shard, and what several reach if that was measured."""
     sentence = "The rows for calls and ephemeral queues use one shard."
@@ -451,14 +471,17 @@ def describe_backlog_rounds(results):
     return f"{plural(results['runs'], 'run')} of {plural(results['rounds'], 'round')}."
 
 
-def describe_builds(rows):
+def describe_builds(rows, all_rows):
+    """Returns a sentence on the versions of the rows, or none if the pages have only one version."""
+    if len({row["version"] for row in all_rows}) == 1:
+        return []
     older, newer = (
         " or ".join(sorted({row["version"] for row in rows if row["is_older"] == is_older}))
         for is_older in (True, False)
     )
     if older and newer:
-        return f"Measured with {newer}, or with {older} where marked †."
-    return f"Measured with {newer or older}."
+        return [f"Measured with {newer}, or with {older} where marked †."]
+    return [f"Measured with {newer or older}."]
 
 
 def describe_disk(results):
@@ -487,6 +510,7 @@ def durable_blocks(results, versions):
 def benchmark_sections(parts, rows, versions):
     """Returns the paragraphs of each section that has results."""
     sections = {}
+    all_rows = [row for results in parts.values() for row in results["rows"]]
     for part, results in parts.items():
         if part == "durable":
             sections[part] = durable_blocks(results, versions)
@@ -510,7 +534,7 @@ def benchmark_sections(parts, rows, versions):
             caption = f"The servers are {results['servers']}, and the processor of a run {results['avx512']} AVX-512."
             peers, builds = replay_tables(results["rows"])
             sections[part] = [f"{describe_rounds(results)} {caption}", peers]
-            sections["builds"] = [describe_builds(results["rows"]), builds]
+            sections["builds"] = [*describe_builds(results["rows"], all_rows), builds]
         elif part in ("keys", "scaling"):
             sections[part] = [describe_rounds(results), reference_table(results["rows"])]
         elif timed := [row for row in results["rows"] if row["metric"] in MEASURES]:
@@ -520,11 +544,11 @@ def benchmark_sections(parts, rows, versions):
             sections[part][0] += f" The NATS clients are {libraries}; {results['runtimes']}."
             sections[part].append("![Round trips per second](../charts/clients.svg)")
         if part in sections:
-            sections[part][0] += f" {describe_builds(results['rows'])}"
+            sections[part][0] = " ".join([sections[part][0], *describe_builds(results["rows"], all_rows)])
         if part == "load":
             sections[part].append("![Latency of short calls](../charts/uneven-handlers.svg)")
     if sizes := [row for row in rows if row["metric"] in BYTES_PER_UNIT]:
-        sections["memory"] = [describe_builds(sizes), comparison_table(sizes, versions)]
+        sections["memory"] = [*describe_builds(sizes, all_rows), comparison_table(sizes, versions)]
     return sections
 
 
@@ -554,7 +578,7 @@ def read_versions(out):
     def age(path):
         return list(map(int, re.findall(r"\d+", path.name))), path.name.endswith(UNRELEASED)
 
-    directories = sorted((out / "bench/results").iterdir(), key=age, reverse=True)
+    directories = sorted((out / "bench/results").glob("*/"), key=age, reverse=True)
     return [[json.loads(path.read_text()) for path in sorted(each.glob("*.json"))] for each in directories]
 
 
@@ -628,8 +652,10 @@ def generate(out):
     run_counts = {same[0]["version"]: min(len(row["by_run"]) for row in same) for same in by_version}
     chart = "![The ratios of queen to other brokers, with their ranges](docs/charts/ratios.svg)"
     summary = [chart, readme_table(shown, setup), conditions(run_counts, "bench/results"), readme_scaling(rows)]
+    lists = [readme_lists_table(parts.get("replay", {}).get("rows", []))]
+    update_page(out, "bench/results/README.md", {name: sections.pop(name) for name in DETAILS if name in sections})
     update_page(out, "docs/reference/benchmarks.md", sections)
-    update_page(out, "README.md", {"summary": summary})
+    update_page(out, "README.md", {"summary": summary, "lists": lists})
 
 
 if __name__ == "__main__":

@@ -115,6 +115,7 @@ export class Http {
    * - `canResend`: the request is repeated after an unknown outcome too.
    * - `acceptsText`: the response need not be JSON.
    * - `waitMs`: the duration of a long poll, which is added to the timeouts.
+   * - `extraAttemptMs`: added to the first limit for a request that can be resent.
    * - `shouldRetry(error)`: replaces the timeout and the rules for repeating the request.
    * - `limit`: replaces the client's `RequestLimit`.
    * - `history`: an object whose `unknown` is set to the error of an attempt that may have run.
@@ -126,7 +127,7 @@ export class Http {
     const parameters = Object.entries(query ?? {}).filter(([, value]) => (value ?? null) !== null);
     if (parameters.length) path += `${path.includes("?") ? "&" : "?"}${new URLSearchParams(parameters)}`;
     const signals = [signal, this.#closed.signal];
-    const attemptMs = options.canResend ? ATTEMPT_TIMEOUT_MS : Infinity;
+    const attemptMs = options.canResend ? ATTEMPT_TIMEOUT_MS + (options.extraAttemptMs ?? 0) : Infinity;
     const request = {
       method,
       path,

@@ -452,8 +452,9 @@ export class DurableWorker extends Worker {
     const partitions = mayPop ? completions.filter(({ isLast }) => isLast).length : 0;
     const request = { body: { acknowledgments: completions.map(({ ack }) => ack) }, history: {} };
     const query = { ...this.#query, partitions };
+    // It gets the time of a pop, because the jobs in an unread response would stay leased.
     const response = partitions
-      ? this.send("POST", `/api/v1/ack/next/${segment(this.queue)}`, { ...request, query })
+      ? this.send("POST", `/api/v1/ack/next/${segment(this.queue)}`, { ...request, query, extraAttemptMs: POLL_MS })
       : this.send("POST", "/api/v1/ack/batch", request).then((results) => ({ results }));
     // Any of the acks may have caused an error. There are no messages unless all are accepted.
     const { results, messages = [] } = (await response.catch(() => null)) ?? {};

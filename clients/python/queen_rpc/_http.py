@@ -87,7 +87,7 @@ class Request:
         self.body = None if body is None else encode(body)
         self.is_idempotent = is_idempotent
         self.accepts_text = accepts_text
-        self.wait = clamp(wait)  # The duration of a long poll.
+        self.wait = clamp(wait)  # The duration of a long poll, which is added to the timeouts.
         self.attempt_timeout = ATTEMPT_TIMEOUT_MIN_S
         self.failures = 0
         self.may_have_run = False

@@ -501,6 +501,8 @@ class DurableWorker(Worker):
         slots = 0 if self._closing or self._isolation.suspects else sum(is_last for _, is_last in completions)
         target = f"{self._next_target}&partitions={slots}" if slots else f"{API}/ack/batch"
         request = Request("POST", target, {"acknowledgments": [ack for ack, _ in completions]}, is_idempotent=True)
+        if slots:  # It gets the time of a pop, because the jobs in an unread response would stay leased.
+            request.wait = POLL_S
         accepted, messages = set(), []
         with suppress(Exception):  # Any of the acks may have caused it.
             response = await self._send(request)

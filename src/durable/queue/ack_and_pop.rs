@@ -9,7 +9,7 @@ use super::pop::PopOutcome;
 use crate::types::{Ack, Pop, PopTarget, Popped, Reply};
 use queen_types::RequestError;
 
-/// A worker's next acks wait for this response, and it has the short timeout of an ack.
+/// A worker's next acks wait for this response.
 const POPPED_BYTES_MAX: usize = 1 << 20;
 
 impl Planner<'_> {

@@ -91,6 +91,21 @@ def test_last_ack_of_a_batch_pops_the_next_whose_lease_is_extended(client, broke
     assert_completed(broker, queue)
 
 
+def test_ack_that_pops_waits_longer_than_other_requests(client, broker, proxy, queue, name):
+    broker.push(queue, 1, partition="a")
+    client.work(queue, concurrency=1, lease=LONG_LEASE)
+    first = client.expect_job(1)
+    broker.push(queue, 2, partition="b")
+    proxy.held = "/ack/next|/push"
+    first.finish()
+    eventually(lambda: proxy.count("/ack/next"))
+    client.push.begin(name, 1, timeout=LONG)
+    eventually(lambda: proxy.count("/push") > 1)
+    assert proxy.count("/ack/next") == 1
+    proxy.held = None
+    assert client.expect_job(2).attempt == 1
+
+
 def test_each_job_gets_the_result_of_its_own_ack(client, broker, proxy, queue):
     jobs = start_jobs(client, broker, queue, 4)
     lost = jobs[2]

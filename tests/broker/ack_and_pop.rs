@@ -93,6 +93,15 @@ fn waiting_pop_of_the_same_group_gets_the_released_partition() {
 }
 
 #[test]
+fn limited_deliveries_are_left_to_a_plain_pop() {
+    let tenant = Tenant::new();
+    tenant.post("configure", json!({"queue": "q", "options": {"maxDeliveries": 1}})).expect(200);
+    let first = start_work(&tenant, &["a", "b"]);
+    assert_eq!(summary(&ack_and_pop(&tenant, &first, "")), (true, 0));
+    assert_eq!(tenant.pop("q", "consumerGroup=g")[0]["deliveryAttempt"], 1);
+}
+
+#[test]
 fn large_messages_are_left_to_a_plain_pop() {
     let tenant = Tenant::new();
     let first = start_work(&tenant, &["a"]);

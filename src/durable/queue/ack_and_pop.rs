@@ -33,8 +33,12 @@ impl Planner<'_> {
         if self.cache.activity.pops_paused() {
             return None;
         }
-        // Registering a group can take a task, which this request does not wait for.
         let queue = self.queue(name).ok()?;
+        // A worker that closes after this job would spend a delivery of the next, perhaps its last.
+        if self.options(queue).max_deliveries > 0 {
+            return None;
+        }
+        // Registering a group can take a task, which this request does not wait for.
         self.group(queue, &pop.group).ok()??;
         self.cache.record_pop(self.tenant, &pop.target);
         match self.pop(pop, self.now_us..self.now_us, POPPED_BYTES_MAX).ok()? {

@@ -164,7 +164,7 @@ async def fetch_idly(tenant, index):
 async def watched_attempt(http, request, *arguments, attempt=Http.attempt):
     start = time.monotonic()
     response = await attempt(http, request, *arguments)
-    if request.wait >= WAIT_MS / 1000:
+    if "/pop/" in request.target and request.wait >= WAIT_MS / 1000:
         check_spin(("worker", request.target), start, not (response and response["messages"]))
     return response
 

@@ -33,6 +33,19 @@ def record(*event):
     os.write(1, f"\n{json.dumps([name, [event]])}\n".encode())
 
 
+def record_leases(http, messages, start):
+    if ids := [message["transactionId"] for message in messages]:
+        is_intact = [message["data"] for message in messages] == [{"id": id} for id in ids]
+        record("leased", TENANTS.index(http.settings.tenant), ids, is_intact, start)
+
+
+def record_acks(request, results):
+    # An ack with a status fails or releases its job.
+    outcomes = zip(json.loads(request.body)["acknowledgments"], results, strict=True)
+    ids = [ack["transactionId"] for ack, result in outcomes if result["success"] and "status" not in ack]
+    record("acked", ids, time.monotonic())
+
+
 async def recorded_attempt(http, request, *arguments, attempt=Http.attempt):
     """Records the pops, acks and retried errors, which the library does not show to an application."""
     start = time.monotonic()
@@ -41,18 +54,16 @@ async def recorded_attempt(http, request, *arguments, attempt=Http.attempt):
     except QueenError as error:
         record("retry", error.status, error.code)
         raise
-    if request.target.startswith("/api/v1/pop/") and response and (messages := response["messages"]):
-        ids = [message["transactionId"] for message in messages]
-        is_intact = [message["data"] for message in messages] == [{"id": id} for id in ids]
-        record("leased", TENANTS.index(http.settings.tenant), ids, is_intact, start)
+    if request.target.startswith("/api/v1/pop/") and response:
+        record_leases(http, response["messages"], start)
+    elif request.target.startswith("/api/v1/ack/next/"):
+        record_acks(request, response["results"])
+        record_leases(http, response["messages"], start)
     elif request.target == "/api/v1/transaction" and response["success"]:
         [ack] = json.loads(request.body)["operations"]
         record("acked", [ack["transactionId"]], time.monotonic())
     elif request.target == "/api/v1/ack/batch":
-        # An ack with a status fails or releases its job.
-        outcomes = zip(json.loads(request.body)["acknowledgments"], response)
-        ids = [ack["transactionId"] for ack, result in outcomes if result["success"] and "status" not in ack]
-        record("acked", ids, time.monotonic())
+        record_acks(request, response)
     return response
 
 

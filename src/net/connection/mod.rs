@@ -615,7 +615,8 @@ impl<S: HttpService> ConnectionTask<S> {
                 }
             }
             Ok(false) => self.handle_expired_deadline(),
-            Err(_) => return Err(Disconnected),
+            // A driver that waits with an empty read takes the socket's error.
+            Err(error) => self.handle_socket_error(&error)?,
         }
         self.handle.waiting.set(WaitReason::Reading);
         Ok(())

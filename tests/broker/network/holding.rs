@@ -119,16 +119,27 @@ fn only_writes_run_behind_a_long_poll_that_a_fin_ends() {
 
 #[test]
 fn held_write_keeps_its_place_after_a_reset() {
-    on_each_driver(SETTINGS, |server| {
-        let requests = [get("/forward?a"), ordered(&post("/echo", b"e")), get("/big?7")];
-        send_and_hold(server, &requests, 1).reset();
-        server.wait_until("the reset is noticed", |events| events.half_closed.len() == 1);
-        assert_eq!(server.log.get().calls, 1);
-        wake(server, "a");
-        server.wait_until("the connection is closed", |events| events.open == 0);
-        // The other calls are the write and the wake-up.
-        assert_eq!(server.log.get().calls, 3);
-    });
+    // After many waits without input, io_uring waits with an empty read, which consumes the error.
+    for waits in [0, 40] {
+        on_each_driver(SETTINGS, |server| {
+            let mut requests = vec![ordered(&get("/forward?a")); waits + 1];
+            requests.extend([ordered(&post("/echo", b"e")), get("/big?7")]);
+            let mut client = send_and_hold(server, &requests, 1);
+            for done in 1..=waits {
+                wake(server, "a");
+                client.response();
+                server.wait_until("the next request starts", |events| events.calls > 2 * done);
+            }
+            client.assert_silent();
+            client.reset();
+            server.wait_until("the reset is noticed", |events| events.half_closed.len() == 1);
+            assert_eq!(server.log.get().calls, 2 * waits + 1);
+            wake(server, "a");
+            server.wait_until("the connection is closed", |events| events.open == 0);
+            // The other calls are the write and the wake-up.
+            assert_eq!(server.log.get().calls, 2 * waits + 3);
+        });
+    }
 }
 
 #[test]

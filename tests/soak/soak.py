@@ -52,6 +52,8 @@ BROKER_ENV = {
     "QUEEN_EPHEMERAL_REQUIRE_GRANT": "off",
     # The bounded stores must fill in the first third of the run, so that later growth is a leak.
     "QUEEN_DURABLE_CACHE_BYTES": str(3 << 20),
+    # Each partition has an index here, and jobs without one keep reaching new partitions.
+    "QUEEN_DEDUP_CACHE_BYTES": str(1 << 20),
     # Abandoned cursors and queues reach their limits several times in a run.
     "QUEEN_EPHEMERAL_IMPLICIT_IDLE_S": "20",
     "QUEEN_EPHEMERAL_MAX_BYTES": str(32 << 20),

@@ -90,10 +90,10 @@ TABLE_ROWS = [
 LIST_ROWS = {
     "Single pushes": "^single pushes",
     "16 pipelined pushes": "^16 pipelined pushes",
-    "The same with random JSON, scattered over 64 queues": "scattered over 64 queues",
-    "Push and pop of 4 KiB": "push and pop of 4 KiB",
+    "Pipelined, random JSON, 64 queues": "scattered over 64 queues",
+    "Push and pop, 4 KiB": "push and pop of 4 KiB",
     "Push and pop, batches of 100": "batches of 100, varied records",
-    "The same with random JSON, 32 queues": "push and pop, batches of 100, random JSON, 32 queues",
+    "Batches, random JSON, 32 queues": "push and pop, batches of 100, random JSON, 32 queues",
 }
 UNEVEN = "8 workers, one call at a time each, 100 calls/s. Calls take 2 ms, but every 50th takes 500 ms."
 
@@ -333,8 +333,8 @@ def readme_lists_table(rows):
     for name, workload in LIST_ROWS.items():
         for row in select(rows, f"{workload}$", "/s$", "^Valkey list"):
             rates = [quantity(row, row[side]) for side in ("queen", "other")]
-            lines.append([name, *rates, describe_ratio(row), VERDICTS[verdict(row)]])
-    return markdown(["Workload", "queen", "Valkey list", "Ratio (range)", "Result"], lines, 1)
+            lines.append([name, *rates, describe_ratio(row)])
+    return markdown(["Workload", "queen", "Valkey list", "Ratio (range)"], lines, 1)
 
 
 def readme_scaling(rows):

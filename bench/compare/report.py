@@ -55,13 +55,15 @@ MEASURES = {
 SERVER_BUSY = "server busy, %"
 GENERATOR_BUSY = "generator busy, %"
 BYTES_PER_UNIT = {"bytes": 1, "RSS, KiB": 2**10, "RSS, MiB": 2**20}
+# Two parts measure this workload, and the README shows the less favourable one.
+ONE_CALLER = "^Rust, 1 caller(, busy polling)?$"
 # The name of each row in the README's chart, and patterns for its workload, metric and peer. Of several peers, it
 # shows the best.
 CHART_ROWS = {
     "Calls, 64 callers": ("Rust, 64 callers", "/s", ""),
-    "Median latency, 1 caller": ("1 caller, busy polling", "p50", ""),
+    "Median latency, 1 caller": (ONE_CALLER, "p50", ""),
     "Median latency, 1 caller, no polling": ("1 caller, no busy polling", "p50", ""),
-    "p99 latency, 1 caller": ("1 caller, busy polling", "p99", ""),
+    "p99 latency, 1 caller": (ONE_CALLER, "p99", ""),
     "CPU per call at 1,000/s": ("1,000 calls/s$", "CPU", ""),
     "Request/reply by the request route": ("request route", "/s", ""),
     "Request/reply by push and pop": ("plain push and pop", "/s", ""),

@@ -44,10 +44,10 @@ BACKGROUND = "background deliveries/s"
 BYTES = "bytes"
 MEMORY = "RSS, KiB"
 TOTAL_MEMORY = "RSS, MiB"
-# Per pass of batch pushes or pops. docs/reference/benchmarks.md states it.
+# Per pass of batch pushes or pops. bench/README.md states it.
 BULK_MESSAGES = 100_000
 RECORDS_IN_4_KIB = 53
-# The backlog of the comparison with BullMQ, and its untimed start. docs/reference/benchmarks.md states both.
+# The backlog of the comparison with BullMQ, and its untimed start. bench/README.md states both.
 BACKLOG_JOBS = 10_000
 BACKLOG_WARMUP_JOBS = 3_000
 # Limits the wait for a client, beyond the duration of its round.

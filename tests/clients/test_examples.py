@@ -5,6 +5,7 @@ QUEEN_URL is a broker with an empty database, and QUEEN_BROKER is its executable
 
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -340,3 +341,50 @@ def test_gateway_calls_streams_and_cancels(start):
                 connection.sendall(f"GET {path} HTTP/1.1\r\nHost: gateway\r\n\r\n".encode())
                 assert started.acquire(timeout=TIMEOUT_S)
             assert cancelled.acquire(timeout=TIMEOUT_S), path
+
+
+def test_recipe_shows_the_tested_gateway():
+    assert (ROOT / "clients/python/examples/gateway.py").read_text() in (ROOT / "docs/guides/recipes.md").read_text()
+
+
+def test_table_for_bullmq_names_what_the_library_has(name):
+    page = (ROOT / "docs/guides/coming-from-nats-or-redis.md").read_text()
+    table = page.split("\n## BullMQ\n")[1].split("\n## ")[0]
+    # This cell explains one of BullMQ's options.
+    ours = " ".join(re.findall(r"^\|.*?\|(.*)\|$", table, re.MULTILINE)).replace("`attempts` minus one", "")
+    names = set(re.findall(r"\w+", " ".join(re.findall(r"`(.*?)`", ours)))) - {"client", "job"}
+    types = (ROOT / "clients/javascript/index.d.ts").read_text()
+    declared = re.findall(r"(\w+)[<(?:]", types) + re.findall(r"class (\w+)", types)
+    options = api.post("/configure", json={"queue": name, "options": {}}).json()["options"]
+    assert {"pushMany", "PermanentError", "retryLimit"} <= names <= {*declared, *options}
+
+
+def test_runbook_frees_a_stuck_job(name):
+    runbook = (ROOT / "docs/operations/runbook.md").read_text()
+    [block] = [it for it in re.findall(r"```sh\n(.*?)```", runbook, re.DOTALL) if "queen group skip" in it]
+    # `queen status` names the group only after QUEEN_STALL_MS, so cli_operations.rs tests it.
+    _status, show, retry, skip, replay = block.replace("orders", name).splitlines()
+
+    def queen(line, *flags):
+        command = [os.environ["QUEEN_BROKER"], *shlex.split(line, comments=True)[1:], *flags]
+        return subprocess.check_output(command, text=True, timeout=TIMEOUT_S)
+
+    def pop(outcome):
+        response = api.get(f"/pop/queue/{name}?consumerGroup=billing&subscriptionMode=all&batch=1")
+        messages = response.json()["messages"] if response.content else []
+        for message in messages:
+            ack = {key: message[key] for key in ("transactionId", "partitionId", "leaseId", "consumerGroup")}
+            api.post("/ack", json=ack | {"status": outcome, "error": "card declined"}).raise_for_status()
+        return [message["data"] for message in messages]
+
+    api.post("/configure", json={"queue": name, "options": {"retryDelay": 600_000}}).raise_for_status()
+    api.post("/push", json={"items": [{"queue": name, "payload": it} for it in ("bad", "next")]}).raise_for_status()
+    assert pop("failed") == ["bad"]
+    assert pop("failed") == []
+    assert "card declined" in queen(show)
+    queen(retry, "--yes")
+    assert pop("failed") == ["bad"]
+    queen(skip, "--yes")
+    assert pop("completed") == ["next"]
+    queen(replay, "--yes")
+    assert pop("completed") == ["bad"]

@@ -25,14 +25,8 @@ use crate::support::{Broker, BrokerBuilder, Database, eventually};
 const DOCUMENTED_URL: &str = "http://127.0.0.1:6632";
 const DOCUMENTED_SESSION_URL: &str = "ws://127.0.0.1:6632";
 
-/// Supplies the globals that Node.js lacks before version 22, and ends an example that hangs.
-const JS_PRELUDE: &str = concat!(
-    "import { createRequire } from 'node:module';",
-    "const load = createRequire(process.argv[1]);",
-    "globalThis.WebSocket ??= load('ws');",
-    "globalThis.crypto ??= load('node:crypto').webcrypto;",
-    "setTimeout(() => process.exit(1), 300_000).unref();\n",
-);
+/// Ends an example that hangs.
+const JS_PRELUDE: &str = "setTimeout(() => process.exit(1), 300_000).unref();\n";
 
 /// Ends an example that hangs.
 const PYTHON_PRELUDE: &str = "__import__('signal').alarm(300)\n";
@@ -112,9 +106,8 @@ fn command(example: &Example<'_>, broker: &Broker, variables: &str) -> Command {
             let library = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/javascript/index.js");
             let code = code.replace("from \"queen-rpc\"", &format!("from {library:?}"));
             let script = JS_PRELUDE.to_owned() + &code.replace(DOCUMENTED_SESSION_URL, &url);
-            let package = concat!(env!("CARGO_MANIFEST_DIR"), "/package.json");
             command = Command::new(node());
-            command.args(["--input-type=module", "--eval", &script, package]);
+            command.args(["--input-type=module", "--eval", &script]);
         }
         _ => {
             // With a shell function, `kill` would reach only the subshell of a background job.

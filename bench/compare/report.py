@@ -319,7 +319,11 @@ def readme_rows(rows):
 def readme_peer(row, versions):
     if row["peer"].startswith("BullMQ"):
         return "BullMQ with fsync"
-    return row["peer"] if re.match("JetStream|pgmq", row["peer"]) else versions[system(row)].split()[0]
+    if re.match("JetStream|pgmq", row["peer"]):
+        return row["peer"]
+    server = versions[system(row)].split()[0]
+    # The README compares with lists too, which are much faster.
+    return f"{server} stream" if re.search("XADD|XREADGROUP|stream", row["peer"]) else server
 
 
 def readme_table(named_rows, versions):

@@ -28,7 +28,8 @@ pub(crate) fn checks() -> Vec<Check> {
             "number":1,"raw":[2],"ignored":{{"a":[1.5,"b"]}}}}"#
         )
     });
-    vec![Check::new(payload, payloads), Check::new(body, bodies)]
+    let marked = ["\u{feff}{\"number\":1}", "\u{feff}\u{feff}{}", " \u{feff}{}"].map(str::to_owned);
+    vec![Check::new(payload, payloads), Check::new(body, bodies.into_iter().chain(marked))]
 }
 
 pub(crate) fn offset_checks() -> Vec<Check> {
@@ -133,6 +134,8 @@ impl<'a> Fields<'a> for Body {
 
 fn body(data: &[u8]) {
     let expected = str::from_utf8(data).ok().and_then(|text| {
+        // A body may begin with one byte order mark, which `serde_json` rejects.
+        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let mut json = serde_json::Deserializer::from_str(text);
         let body = Object(PhantomData::<Body>).deserialize(&mut json).ok();
         body.filter(|_| json.end().is_ok())

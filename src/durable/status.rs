@@ -174,7 +174,6 @@ pub struct EngineStatus {
     spool_fault: ArcSwapOption<String>,
     /// With the term of the thread that has reported it.
     retention_error: ArcSwapOption<(i64, LastingError)>,
-    missing_key: ArcSwapOption<String>,
     spooled: AtomicU64,
     spooled_bytes: AtomicU64,
     spool_backlogs: Mutex<Vec<SpoolBacklog>>,
@@ -294,19 +293,6 @@ impl EngineStatus {
 
     pub(crate) fn set_retention_error(&self, term: i64, error: Option<LastingError>) {
         self.retention_error.store(error.map(|error| Arc::new((term, error))));
-    }
-
-    /// Names a queue that needs an encryption key, if this broker has none.
-    pub fn missing_key(&self) -> Option<String> {
-        self.missing_key.load().as_deref().cloned()
-    }
-
-    /// Also logs a new reason.
-    pub(crate) fn set_missing_key(&self, reason: Option<String>) {
-        if let Some(text) = reason.as_ref().filter(|_| reason != self.missing_key()) {
-            tracing::error!("{text}");
-        }
-        self.missing_key.store(reason.map(Arc::new));
     }
 
     /// Records the events of a committed batch, and logs the first miss of the dedup cache.

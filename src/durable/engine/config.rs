@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender};
 
-use super::{DurableSettings, EngineRequest, Leadership};
+use super::{DurableSettings, EngineRequest, KeyGuard, Leadership};
 use crate::retention::config::RetentionConfig;
 use crate::spool::spooler::SpoolConfig;
 use crate::status::EngineStatus;
@@ -37,6 +37,7 @@ pub struct EngineConfig {
     pub send_to_leader: SendToLeader,
     pub status: Arc<EngineStatus>,
     pub settings: DurableSettings,
+    pub key_guard: Arc<KeyGuard>,
     pub spool: SpoolConfig,
     pub retention: RetentionConfig,
     /// The server that the engine is connected to, published for the other database threads.
@@ -62,4 +63,6 @@ pub enum StartupEvent {
     DataDirUnusable(EmbeddedError),
     /// The server's settings or schema are unsupported. The message includes the remedy.
     Incompatible(String),
+    /// The broker lacks the cluster's encryption key. The message includes the remedy.
+    WrongKey(String),
 }

@@ -187,6 +187,7 @@ impl Engine {
         let mut storage = Storage::new(session, self.config.log_group)?;
         storage.read_bytes = self.config.settings.pop_max_bytes;
         storage.init_log_groups(self.config.log_groups)?;
+        self.config.key_guard.admit();
         self.storage = Some(storage);
         Ok(target)
     }

@@ -111,7 +111,6 @@ impl Engine {
             self.config.status.set_needs_ping(false);
         }
         self.follow_role();
-        self.refresh_encrypted_queues();
         if let Err(error) = self.serve() {
             self.handle_error(error);
         }

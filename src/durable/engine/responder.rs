@@ -4,8 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::encrypted_queues::EncryptedQueues;
-use super::{EngineConfig, EngineRequest, Leadership};
+use super::{EngineConfig, EngineRequest, KeyGuard, Leadership};
 use crate::disk_reserve::DISK_FULL;
 use crate::spool::spooler::{PushToSpool, Spooler};
 use crate::status::EngineStatus;
@@ -21,7 +20,7 @@ pub(super) struct Responder {
     status: Arc<EngineStatus>,
     leadership: Arc<Leadership>,
     pub(super) spooler: Spooler,
-    pub(super) encrypted_queues: EncryptedQueues,
+    key_guard: Arc<KeyGuard>,
     /// Pushes that will share the next spool fsync.
     buffered: Vec<EngineRequest>,
 }
@@ -38,7 +37,7 @@ impl Responder {
             status: config.status.clone(),
             leadership: config.leadership.clone(),
             spooler,
-            encrypted_queues: EncryptedQueues::default(),
+            key_guard: config.key_guard.clone(),
             buffered: Vec::new(),
         }
     }
@@ -76,10 +75,7 @@ impl Responder {
         if self.status.disk_reserve.is_full() {
             return self.reject_for_disk(request.request_id);
         }
-        match self.encrypted_queues.check(&request) {
-            Ok(()) => self.buffered.push(request),
-            Err(error) => self.send(request.request_id, Err(error)),
-        }
+        self.buffered.push(request);
     }
 
     /// Rejects a request for lack of space. A spool would use the reserve, at once or when it is replayed.
@@ -94,10 +90,6 @@ impl Responder {
     /// Handles a request that may have been committed. A local push is spooled, and replay stores
     /// it at most once. A forwarded one is not, because its client's next push would overtake it.
     pub(super) fn report_unknown(&mut self, request: EngineRequest, error: &DbError) {
-        // The planner has rejected such a push, and only its reply depended on the commit.
-        if let Err(error) = self.encrypted_queues.check(&request) {
-            return self.send(request.request_id, Err(error));
-        }
         self.fail(request, format!("{error}; the write may or may not have been committed"), true);
     }
 
@@ -130,7 +122,10 @@ impl Responder {
             (request.request_id, PushToSpool { tenant, items })
         };
         let (clients, pushes): (Vec<_>, Vec<_>) = self.buffered.drain(..).map(split).unzip();
-        let results = self.spooler.accept(&pushes);
+        let results = match self.key_guard.check_spooling() {
+            Ok(()) => self.spooler.accept(&pushes),
+            Err(reason) => pushes.iter().map(|_| Err(reason.to_owned())).collect(),
+        };
         self.status.set_spooled(self.spooler.size());
         for ((request_id, result), push) in clients.into_iter().zip(results).zip(pushes) {
             let result = result.map_err(|reason| RequestError::DurableUnavailable {

@@ -84,7 +84,6 @@ impl Engine {
             && !pauses.pushes
             && !awaits_peers
             && !disk.is_full();
-        leader.scheduler.may_lack_key = self.responder.encrypted_queues.may_exist();
         let cache = &mut leader.scheduler.cache;
         if pauses_loaded {
             cache.set_policies(self.config.status.policies());

@@ -24,9 +24,6 @@ use queen_types::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-const NO_KEY: &str = "a spooled message must be stored encrypted, but the leader has no key; \
-                      restart the leader with QUEEN_ENCRYPTION_KEY";
-
 type Response = Result<Bytes, String>;
 
 /// A step that awaits its result.
@@ -173,18 +170,9 @@ impl Engine {
                 }
                 spooler.set_position(position).map_err(|error| error.to_string())
             }
-            SpoolReplayResult::NoKey | SpoolReplayResult::Rejected(_) if entries > 1 => {
+            SpoolReplayResult::Rejected(_) if entries > 1 => {
                 replay.step_entries = entries / 2;
                 Ok(())
-            }
-            SpoolReplayResult::NoKey => {
-                replay.is_stuck = true;
-                // `/health` shows only this reason, so it must name the queue if that is known.
-                let reason = self.config.status.missing_key().map_or(NO_KEY.to_owned(), |cause| {
-                    format!("the replay of the spool is blocked: {cause}")
-                });
-                self.config.status.connection.write_failed(&reason);
-                Err(reason)
             }
             // Many rejections in a row point to the database, and are left to the operator.
             SpoolReplayResult::Rejected(reason)

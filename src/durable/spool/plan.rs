@@ -29,9 +29,6 @@ impl Planner<'_> {
     /// Stores the entries if they start at the stored position. Returns the position afterwards.
     pub(crate) fn replay_spool(&mut self, replay: &SpoolReplay) -> Plan<SpoolReplayResult> {
         let SpoolReplay { spool_id, entries, .. } = replay;
-        if replay.needs_key && !self.settings.cipher.has_key() {
-            return Ok(SpoolReplayResult::NoKey);
-        }
         let Some(position) = self.scratch.spool_position else {
             let spool_id = *spool_id;
             return self.spawn_bounded_read(move |store| {
@@ -64,9 +61,6 @@ impl Planner<'_> {
             (key, accepted_us(entry))
         }))?;
 
-        if self.check_keys(&pushes).is_err() {
-            return Ok(SpoolReplayResult::NoKey);
-        }
         // With a key, the spool has encrypted every payload. The queue's options do not show which
         // of them needed that, because the queue may have been changed or deleted since.
         if self.settings.cipher.has_key() {

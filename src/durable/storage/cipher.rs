@@ -6,12 +6,12 @@
 //! ```text
 //! u8 format version (1), 4-byte key fingerprint, 12-byte nonce, ciphertext, 16-byte tag
 //! ```
-//! The fingerprint, a truncated HMAC, distinguishes a wrong key from corruption without revealing
-//! the key.
+//! The fingerprint selects the key, and distinguishes a wrong key from corruption.
 //!
 //! Random 96-bit nonces collide with probability 2^-33 after 2^32 payloads under one key, and 1 in
 //! 150,000 after 10^12. A collision reveals the XOR of two payloads and allows forgeries.
 
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
@@ -27,16 +27,46 @@ const FORMAT_VERSION: u8 = 1;
 const FINGERPRINT_BYTES: usize = 4;
 const HEADER_BYTES: usize = 1 + FINGERPRINT_BYTES + NONCE_LEN;
 
+/// Identifies a key: the first 32 bits of an HMAC-SHA-256 under it, shown as 8 hexadecimal digits.
+///
+/// It cannot be reversed. It can rule out a guessed key, but so can any ciphertext, and every
+/// ciphertext contains it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Debug)]
+#[debug("{_0:08x}")]
+pub struct KeyFingerprint(pub u32);
+
+impl fmt::Display for KeyFingerprint {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{:08x}", self.0)
+    }
+}
+
+impl KeyFingerprint {
+    /// Accepts only the form that `Display` writes.
+    pub(crate) fn parse(text: &str) -> Option<KeyFingerprint> {
+        let parsed = KeyFingerprint(u32::from_str_radix(text, 16).ok()?);
+        (parsed.to_string() == text).then_some(parsed)
+    }
+
+    /// Reads the header of an encrypted payload. Returns `None` if it is malformed.
+    pub(crate) fn of_payload(payload: &[u8]) -> Option<KeyFingerprint> {
+        let bytes = payload.get(..HEADER_BYTES)?.strip_prefix(&[FORMAT_VERSION])?.first_chunk()?;
+        Some(KeyFingerprint(u32::from_be_bytes(*bytes)))
+    }
+}
+
 /// Encrypts and decrypts payloads. The default value has no key and passes plaintext through.
 #[derive(Clone, Default, derive_more::Debug)]
 #[debug("PayloadCipher({})", if self.has_key() { "redacted" } else { "no key" })]
 pub struct PayloadCipher {
     material: Option<Arc<KeyMaterial>>,
+    /// Keys that only decrypt.
+    old: Arc<[KeyMaterial]>,
 }
 
 struct KeyMaterial {
     key: LessSafeKey,
-    fingerprint: [u8; FINGERPRINT_BYTES],
+    fingerprint: KeyFingerprint,
     random: SystemRandom,
 }
 
@@ -69,20 +99,24 @@ impl AssociatedData<'_> {
 
 impl PayloadCipher {
     pub fn new(key: &[u8; 32]) -> PayloadCipher {
-        let fingerprint =
-            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"queen: mark of a key");
-        let unbound = UnboundKey::new(&AES_256_GCM, key).expect("a key of 32 bytes");
-        PayloadCipher {
-            material: Some(Arc::new(KeyMaterial {
-                key: LessSafeKey::new(unbound),
-                fingerprint: fingerprint.as_ref()[..FINGERPRINT_BYTES]
-                    .try_into()
-                    .expect("HMAC is longer than the fingerprint"),
-                random: SystemRandom::new(),
-            })),
-        }
+        PayloadCipher { material: Some(Arc::new(KeyMaterial::new(key))), old: Arc::default() }
     }
 
+    /// Also decrypts with `keys`.
+    pub fn with_old_keys<'a>(self, keys: impl Iterator<Item = &'a [u8; 32]>) -> PayloadCipher {
+        PayloadCipher { old: keys.map(KeyMaterial::new).collect(), ..self }
+    }
+
+    /// Of the key that encrypts.
+    pub(crate) fn fingerprint(&self) -> Option<KeyFingerprint> {
+        self.material.as_ref().map(|material| material.fingerprint)
+    }
+
+    pub(crate) fn old_fingerprints(&self) -> impl Iterator<Item = KeyFingerprint> {
+        self.old.iter().map(|material| material.fingerprint)
+    }
+
+    /// Whether there is a key that encrypts.
     pub(crate) fn has_key(&self) -> bool {
         self.material.is_some()
     }
@@ -99,7 +133,7 @@ impl PayloadCipher {
         let tag_bytes = AES_256_GCM.tag_len();
         let mut output = Vec::with_capacity(HEADER_BYTES + record.payload.len() + tag_bytes);
         output.put_u8(FORMAT_VERSION);
-        output.put_slice(&material.fingerprint);
+        output.put_u32(material.fingerprint.0);
         output.put_slice(&nonce);
         output.put_slice(&record.payload);
         let nonce = Nonce::assume_unique_for_key(nonce);
@@ -135,27 +169,33 @@ impl PayloadCipher {
         if !record.encrypted {
             return Ok(record);
         }
-        let material = self.material.as_ref().ok_or(PayloadError::NoKey)?;
+        let wanted = KeyFingerprint::of_payload(&record.payload).ok_or(PayloadError::Corrupt)?;
+        let mut keys = self.material.as_deref().into_iter().chain(self.old.iter());
+        let material = keys.find(|key| key.fingerprint == wanted).ok_or(PayloadError::WrongKey)?;
         let payload = material.decrypt(location, &record)?;
         Ok(Record { encrypted: false, payload, ..record })
     }
 }
 
 impl KeyMaterial {
+    fn new(key: &[u8; 32]) -> KeyMaterial {
+        let mark = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"queen: mark of a key");
+        let bytes = mark.as_ref().first_chunk().expect("HMAC is longer than the fingerprint");
+        let unbound = UnboundKey::new(&AES_256_GCM, key).expect("a key of 32 bytes");
+        KeyMaterial {
+            key: LessSafeKey::new(unbound),
+            fingerprint: KeyFingerprint(u32::from_be_bytes(*bytes)),
+            random: SystemRandom::new(),
+        }
+    }
+
+    /// The payload must have a header.
     fn decrypt(
         &self,
         location: AssociatedData<'_>,
         record: &Record,
     ) -> Result<Bytes, PayloadError> {
-        let header = record.payload.get(..HEADER_BYTES).ok_or(PayloadError::Corrupt)?;
-        let (version, rest) = header.split_first().expect("header is not empty");
-        let (fingerprint, nonce) = rest.split_at(FINGERPRINT_BYTES);
-        if *version != FORMAT_VERSION {
-            return Err(PayloadError::Corrupt);
-        }
-        if fingerprint != self.fingerprint {
-            return Err(PayloadError::WrongKey);
-        }
+        let nonce = &record.payload[1 + FINGERPRINT_BYTES..HEADER_BYTES];
         let nonce = Nonce::try_assume_unique_for_key(nonce).expect("header ends with the nonce");
         let aad = Aad::from(encode_aad(location, record));
         let mut bytes = record.payload[HEADER_BYTES..].to_vec();
@@ -309,7 +349,11 @@ mod tests {
         let ciphertext = PayloadCipher::new(&[7; 32]).encrypt(stored(1, 2), record(1, "t"));
         let decrypt = |cipher: &PayloadCipher| cipher.decrypt(stored(1, 2), ciphertext.clone());
         assert_eq!(decrypt(&PayloadCipher::new(&[8; 32])), Err(PayloadError::WrongKey));
-        assert_eq!(decrypt(&PayloadCipher::default()), Err(PayloadError::NoKey));
+        assert_eq!(decrypt(&PayloadCipher::default()), Err(PayloadError::WrongKey));
+        for cipher in [PayloadCipher::new(&[8; 32]), PayloadCipher::default()] {
+            let cipher = cipher.with_old_keys([[9; 32], [7; 32]].iter());
+            assert_eq!(decrypt(&cipher), Ok(record(1, "t")));
+        }
         // Without a key nothing is encrypted, and plaintext is readable with any key.
         let plain = PayloadCipher::default().encrypt(stored(1, 2), record(1, "t"));
         assert_eq!(plain, record(1, "t"));

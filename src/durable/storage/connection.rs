@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use hashbrown::HashMap;
 use tokio_postgres::{Client, Row, Statement};
 
-use super::{Params, QueueName};
+use super::Params;
 use crate::clock::{EngineClock, broker_now_us};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{DbError, Session};
-use queen_types::{LogGroup, LogGroups, TenantId};
+use queen_types::{LogGroup, LogGroups};
 
 /// Timeout of a small commit. When it passes, the outcome is unknown and the term ends.
 pub(super) const COMMIT_TIMEOUT_MS: u64 = 2_000;
@@ -110,20 +110,6 @@ impl Storage {
         let nearest_us = server_us.max(sent_us).min(broker_now_us());
         self.clock_offset_us = Some(server_us - nearest_us);
         Ok(())
-    }
-
-    /// Lists the queues that have `encryptionEnabled`, with a scan of all queues.
-    pub(crate) fn find_encrypted_queues(
-        &mut self,
-        keep_waiting: &mut dyn FnMut() -> bool,
-    ) -> Result<Vec<QueueName>, DbError> {
-        let sql = include_str!("sql/load/encrypted_queues.sql");
-        let timeout = Duration::from_millis(LOAD_TIMEOUT_MS);
-        let name_of = |row: &Row| {
-            let tenant = TenantId::from_u128(row.try_get::<_, uuid::Uuid>("tenant")?.as_u128());
-            Ok(QueueName { tenant, name: row.try_get::<_, &str>("name")?.into() })
-        };
-        self.query_while(sql, &[], timeout, keep_waiting)?.iter().map(name_of).collect()
     }
 
     /// Writes a temporary file on the database's disk.

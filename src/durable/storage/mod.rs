@@ -8,6 +8,7 @@
 //! through the [`Store`] trait.
 
 pub mod cipher;
+mod cluster_key;
 mod commit;
 mod commit_timeout;
 mod connection;
@@ -22,6 +23,7 @@ mod store;
 mod term;
 mod vacuum;
 
+pub(crate) use self::cluster_key::{ClusterKey, KeyRefusal};
 pub(crate) use self::commit::replace_nul;
 pub use self::commit_timeout::CommitTimeout;
 pub use self::connection::Storage;

@@ -51,8 +51,6 @@ pub enum SpoolReplayResult {
     Position(u64),
     /// PostgreSQL rejected the step with an error that a retry would repeat.
     Rejected(String),
-    /// The step needs an encryption key, and the leader has none.
-    NoKey,
 }
 
 impl SpoolReplayResult {

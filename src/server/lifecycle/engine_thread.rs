@@ -21,7 +21,9 @@ use queen_api::JsonResponse;
 use queen_catalog::api::change_response;
 use queen_catalog::{Catalog, CatalogConfig, CatalogRequest, GrantReply, PolicyChange, Shards};
 use queen_channel::MeshEndpoint;
-use queen_durable::engine::{Engine, EngineChannels, EngineConfig, EngineRequest, StartupEvent};
+use queen_durable::engine::{
+    Engine, EngineChannels, EngineConfig, EngineRequest, KeyGuard, StartupEvent,
+};
 use queen_ephemeral::api::read_options;
 use queen_ephemeral::registry::{OptionRules, QueueRegistry, QueueReservation, SharedQueue};
 use queen_ephemeral::routing;
@@ -60,6 +62,7 @@ pub(crate) struct EngineParts {
 pub(crate) struct EngineThread {
     threads: Vec<JoinHandle<()>>,
     startup_events: Receiver<StartupEvent>,
+    key_guard: Arc<KeyGuard>,
     status: Arc<Status>,
     /// Dropping this ends the catalog, which closes the engine's wake channel and so ends it too.
     exit: Sender<()>,
@@ -80,6 +83,7 @@ impl EngineThread {
             wake_engines,
         };
         let (config, _) = &parts.engines[0];
+        let key_guard = Arc::clone(&config.key_guard);
         let catalog_config = CatalogConfig {
             endpoint: Arc::clone(&config.endpoint),
             rules: config.rules,
@@ -102,7 +106,7 @@ impl EngineThread {
                 Engine::new(config, channels, replies).run()
             })?);
         }
-        Ok(EngineThread { threads, startup_events, status: parts.status, exit })
+        Ok(EngineThread { threads, startup_events, key_guard, status: parts.status, exit })
     }
 
     /// Waits up to [`START_WAIT_MS`] for the catalog to load, not counting the time that an
@@ -127,6 +131,9 @@ impl EngineThread {
                 Ok(StartupEvent::Incompatible(message)) => {
                     return Err(Fatal::IncompatibleDatabase { message });
                 }
+                Ok(StartupEvent::WrongKey(error)) => {
+                    return Err(Fatal::Configuration { errors: vec![error] });
+                }
                 Ok(StartupEvent::EmbeddedReady) => {
                     deadline.get_or_insert_with(|| Instant::now() + timeout);
                 }
@@ -134,6 +141,9 @@ impl EngineThread {
                 Err(_) => {}
             }
         }
+        self.key_guard
+            .check_copy()
+            .map_err(|error| Fatal::Configuration { errors: vec![error] })?;
         tracing::warn!("the database is unavailable; starting in degraded mode");
         Ok(true)
     }

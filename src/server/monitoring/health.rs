@@ -105,7 +105,6 @@ fn problem(broker: &BrokerView<'_>, state: &State) -> Option<String> {
         .or_else(|| broker.leader_clients.iter().find_map(|client| client.degraded_reason()))
         .or_else(|| broker.owner_client.brokers().into_iter().find_map(|peer| peer.error))
         .or_else(|| engines().find_map(|engine| engine.spool_fault()))
-        .or_else(|| engines().find_map(|engine| engine.missing_key()))
         .or_else(|| engines().find_map(|engine| engine.clock.disagreement()))
         .or_else(|| engines().find_map(|engine| engine.retention_failure()))
         .or_else(key_set);

@@ -18,7 +18,6 @@ use crate::lifecycle::fatal::Fatal;
 use crate::lifecycle::worker_sink::WorkerSink;
 use crate::request::forwarding::replay_at_leader;
 use queen_affinity::spawn_pinned;
-use queen_durable::storage::cipher::PayloadCipher;
 use queen_durable::types::StartPosition;
 use queen_postgres::{
     ConnectOptions, ConnectSettings, DatabaseKind, EmbeddedConfig, ServerRules,
@@ -28,6 +27,7 @@ use queen_postgres::{
 use queen_types::ShutdownToken;
 use queen_types::limits;
 
+use super::encryption::{cipher, key_guard};
 use super::{Shared, os_error};
 
 /// The engines, the catalog and the query pool.
@@ -128,6 +128,7 @@ fn engine_configs(
     let spools = spool_config(config)
         .split(log_groups)
         .map_err(|error| Fatal::Configuration { errors: vec![error] })?;
+    let key_guard = Arc::new(key_guard(config));
     let engine = |(log_group, spool): (usize, SpoolConfig)| {
         spool.report_state(&shared.status.engines[log_group]);
         let cluster = Arc::clone(&shared.cluster);
@@ -146,6 +147,7 @@ fn engine_configs(
             send_to_leader: Arc::new(move |body| replay_at_leader(&cluster, log_group, &body)),
             status: Arc::clone(&shared.status.engines[log_group]),
             settings: durable_settings(config, shared, log_group),
+            key_guard: Arc::clone(&key_guard),
             spool,
             retention: retention_config(config),
             endpoint,
@@ -182,11 +184,6 @@ pub(super) fn server_rules(config: &Config) -> ServerRules {
     ServerRules { allow_fsync_off: config.durable.allow_fsync_off, detect_pooler: false }
 }
 
-fn cipher(config: &Config) -> PayloadCipher {
-    let key = config.durable.encryption_key.as_ref();
-    key.map_or_else(PayloadCipher::default, |key| PayloadCipher::new(key.expose()))
-}
-
 fn durable_settings(config: &Config, shared: &Shared, log_group: usize) -> DurableSettings {
     let status = &shared.status.engines[log_group];
     // A broker may lead every group, so the cache limits are divided among them.
@@ -214,7 +211,7 @@ fn durable_settings(config: &Config, shared: &Shared, log_group: usize) -> Durab
     }
 }
 
-fn data_dir(config: &Config) -> PathBuf {
+pub(super) fn data_dir(config: &Config) -> PathBuf {
     let configured = config.durable.data_dir.clone();
     configured.unwrap_or_else(default_data_dir)
 }

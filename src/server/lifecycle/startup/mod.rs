@@ -4,6 +4,7 @@
 mod announce;
 mod cluster;
 mod database;
+mod encryption;
 mod key_set;
 mod tls;
 

@@ -57,7 +57,7 @@ fn forwarded_messages_stay_encrypted() {
     // The target's own messages are not encrypted, so they need no key.
     env.post("push", &json!({"items": [{"queue": "last", "partition": "p", "payload": 1}]}))
         .expect(201);
-    env.restart_without_key();
+    env.restart_and_wait("");
     assert_eq!(env.get("pop/queue/last").expect(200)["messages"][0]["data"], 1);
 }
 
@@ -107,23 +107,16 @@ fn spooled_messages_stay_encrypted() {
 }
 
 #[test]
-fn spool_waits_for_a_leader_with_a_key() {
-    let mut env = Deployment::start(KEY);
-    env.post("system/maintenance", &json!({"enabled": true})).expect(200);
-    assert_eq!(env.push("a"), "buffered");
-    env.broker.terminate();
-    let keyless = durable_broker(&env.database).start();
-    eventually_within(WAIT_TIMEOUT, "the broker without a key leads", || {
-        keyless.plain_client().get("/health").json()["role"] == "leader"
-    });
-    env.broker = builder(&env.database, &env.data_dir, KEY).start();
-    env.post("system/maintenance", &json!({"enabled": false})).expect(200);
-    wait_for_missing_key(&env.broker);
-    assert!(!env.database_has_plaintext());
-
-    keyless.terminate();
-    wait_until_drained(&env.broker);
-    env.assert_encrypted_copy(&env.queue, "a");
+fn no_plain_text_is_spooled_in_an_outage() {
+    let env = Deployment::start_on(Server::start().database(), KEY);
+    env.broker.kill();
+    env.database.server().stop_immediately();
+    let fresh = durable_broker(&env.database).spawn();
+    let failure = builder(&env.database, &env.data_dir, "").start_expecting_failure(free_port());
+    assert!(failure.output.contains("QUEEN_ENCRYPTION_KEY"), "{}", failure.output);
+    eventually_within(WAIT_TIMEOUT, "the broker starts", || fresh.is_healthy());
+    let items = json!({"items": [{"queue": env.queue, "payload": 1}]});
+    fresh.plain_client().post("/api/v1/push", &items).assert_error(503, "durable_unavailable");
 }
 
 #[test]

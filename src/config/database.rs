@@ -471,7 +471,7 @@ mod tests {
     fn default_subscription_mode() {
         let load =
             |mode: &str| load_on(&[("DEFAULT_SUBSCRIPTION_MODE", mode)], &[0], &|_| Ok(true));
-        for (mode, at_oldest) in [("", false), ("new", false), ("new-only", false), ("ALL", true)] {
+        for (mode, at_oldest) in [("", true), ("new", false), ("new-only", false), ("ALL", true)] {
             let config = load(mode).unwrap();
             assert_eq!(config.durable.starts_at_oldest, at_oldest, "{mode}");
         }

@@ -327,9 +327,9 @@ pub(super) struct DurableArgs {
     #[arg(long, hide = true, env = "QUEEN_ENCRYPTION_KEY")]
     #[arg(value_parser = encryption_key)]
     pub encryption_key: Option<EncryptionKey>,
-    /// Default start position of a new consumer group: after the newest message (`new`, `new-only`)
-    /// or at the oldest (`all`).
-    #[arg(long, env = "DEFAULT_SUBSCRIPTION_MODE", default_value = "new")]
+    /// Default start position of a new consumer group: at the oldest message (`all`) or after the
+    /// newest (`new`, `new-only`).
+    #[arg(long, env = "DEFAULT_SUBSCRIPTION_MODE", default_value = "all")]
     #[arg(value_parser = one_of(&["new", "new-only", "all"]))]
     pub default_subscription_mode: String,
     /// Milliseconds between retention runs, which delete and expire old messages.

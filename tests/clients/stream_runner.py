@@ -8,7 +8,7 @@ from queen import Queen, Stream
 
 async def main(url):
     async with Queen(url=url) as queen:
-        options = dict(url=url, batch_size=10, max_wait_millis=100, subscription_mode="all")
+        options = dict(url=url, batch_size=10, max_wait_millis=100)
         await Stream.from_(queen.queue("source")).to(queen.queue("copies")).run("copy", **options)
         await (
             Stream.from_(queen.queue("source"))

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::durable::fixture::{Queue, durable_broker, wait_until_connected};
-use crate::support::{Database, encode, unique};
+use crate::support::{Client, Database, encode, unique};
 
 #[test]
 fn long_poll_honours_min_pop_wait_time() {
@@ -44,20 +44,26 @@ fn autopilot_reports_its_limits() {
 }
 
 #[test]
-fn default_subscription_mode_applies() {
+fn new_group_starts_at_the_oldest_message_unless_configured() {
     let database = Database::create();
-    for (mode, expected) in [("all", 200), ("new", 204)] {
-        let broker = durable_broker(&database).set("DEFAULT_SUBSCRIPTION_MODE", mode).start();
-        wait_until_connected(&broker);
-        let mut client = broker.plain_client();
-        let queue = unique("start");
-        let item = json!({"queue": queue, "payload": 1});
-        client.post("/api/v1/push", &json!({"items": [item]})).expect(201);
-        let path = format!("/api/v1/pop/queue/{queue}?consumerGroup=g");
-        assert_eq!(client.get(&path).status, expected, "{mode}");
-        let explicit = format!("/api/v1/pop/queue/{queue}?consumerGroup=h&subscriptionMode=all");
-        assert_eq!(client.get(&explicit).status, 200, "{mode}");
-    }
+    let queue = unique("start");
+    let pop = |client: &mut Client, query: &str| {
+        client.get(&format!("/api/v1/pop/queue/{queue}?consumerGroup={query}")).status
+    };
+    let broker = durable_broker(&database).set("DEFAULT_SUBSCRIPTION_MODE", "new").start();
+    wait_until_connected(&broker);
+    let mut client = broker.plain_client();
+    client.post("/api/v1/push", &json!({"items": [{"queue": queue, "payload": 1}]})).expect(201);
+    assert_eq!(pop(&mut client, "existing"), 204);
+    assert_eq!(pop(&mut client, "all&subscriptionMode=all"), 200);
+    drop(broker);
+
+    let broker = durable_broker(&database).start();
+    wait_until_connected(&broker);
+    let mut client = broker.plain_client();
+    assert_eq!(pop(&mut client, "default"), 200);
+    assert_eq!(pop(&mut client, "new&subscriptionMode=new"), 204);
+    assert_eq!(pop(&mut client, "existing"), 204, "a group keeps its cursors");
 }
 
 #[test]
@@ -112,7 +118,8 @@ fn namespace_pop_sees_new_queues_from_the_start() {
         let item = json!({"queue": format!("{namespace}.{task}"), "payload": task});
         queue.post("push", &json!({"items": [item]})).expect(201);
     };
-    let pop = || queue.get(&format!("pop?namespace={namespace}&consumerGroup=g&autoAck=true"));
+    let path = format!("pop?namespace={namespace}&consumerGroup=g&subscriptionMode=new");
+    let pop = || queue.get(&format!("{path}&autoAck=true"));
     push("before");
     assert_eq!(pop().status, 204);
     push("between");

@@ -47,7 +47,7 @@ pub(crate) struct PopParams {
     commit_on_delivery: Option<bool>,
     /// Defaults to the queue's `leaseTime`.
     lease_seconds: Option<u32>,
-    /// The start of a new group: `new` (the default) or `all`.
+    /// The start of a new group: `all` (the default) or `new`.
     subscription_mode: Option<String>,
     /// The start of a new group: `now` or a time. Overrides the mode.
     subscription_from: Option<String>,

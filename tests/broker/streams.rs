@@ -19,6 +19,16 @@ fn upsert(key: &str, value: impl Into<Value>) -> Value {
     json!({"type": "upsert", "key": key, "value": value.into()})
 }
 
+fn delete(key: &str) -> Value {
+    json!({"type": "delete", "key": key})
+}
+
+/// A cycle without an ack, which deletes keys and pushes `closed` to `sink`.
+fn flush(keys: &[&str]) -> Value {
+    let deletes = Vec::from_iter(keys.iter().copied().map(delete));
+    json!({"state_ops": deletes, "push_items": [{"queue": "sink", "payload": "closed"}]})
+}
+
 impl Stream {
     fn on(tenant: Tenant) -> Stream {
         let query = tenant.post("/streams/v1/queries", definition()).expect(200);
@@ -56,6 +66,12 @@ impl Stream {
         let response = self.post("cycle", cycle).expect(200);
         assert_eq!(response["success"], true, "{response}");
         response
+    }
+
+    /// Completes the batch, and changes only the state.
+    #[track_caller]
+    fn commit_state(&self, operations: Value) {
+        self.commit(with(self.cycle("c", 3), json!({"state_ops": operations, "push_items": []})));
     }
 
     #[track_caller]
@@ -178,10 +194,14 @@ fn link_beside_a_payload_is_ignored_only_in_cycles() {
 fn state_filters_combine() {
     let stream = Stream::on(Tenant::new());
     let (early, late) = ("w\u{1f}1", "w\u{1f}2\0");
-    stream.commit(json!({"state_ops": [
-        upsert("gone", 1), {"type": "delete", "key": "gone"}, upsert("big", string_of(2 * MIB)),
-        upsert(early, json!({"windowEnd": 10})), upsert(late, json!({"windowEnd": 20})), upsert("x", json!([5])),
-    ]}));
+    stream.commit_state(json!([
+        upsert("gone", 1),
+        delete("gone"),
+        upsert("big", string_of(2 * MIB)),
+        upsert(early, json!({"windowEnd": 10})),
+        upsert(late, json!({"windowEnd": 20})),
+        upsert("x", json!([5])),
+    ]));
     for (filter, keys) in [
         (json!({"keys": [], "ripe_at_or_before": null}), &["big", early, late, "x"][..]),
         (json!({"keys": ["x", "gone", "x"]}), &["x"]),
@@ -192,8 +212,53 @@ fn state_filters_combine() {
         assert_eq!(stream.keys(filter), keys);
     }
     stream.post("state/get", json!({"ripe_at_or_before": "now"})).expect(400);
-    // The flush left the lease alone.
-    stream.claim("busy");
+}
+
+#[test]
+fn concurrent_and_repeated_flushes_close_a_window_once() {
+    let mut fixture = start(&[]);
+    let mut stream = Stream::on(Tenant::on(&fixture.broker));
+    stream.commit_state(json!([upsert("first", 1), upsert("second\0", 2)]));
+    let send = |stream: &Stream, keys: &[&str]| stream.post("cycle", flush(keys)).expect(200);
+    let responses = concurrently(8, |_| send(&stream, &["first"]));
+    assert_eq!(responses.iter().filter(|one| one["success"] == true).count(), 1, "{responses:?}");
+
+    stream.tenant.restart(&mut fixture, &[]);
+    for keys in [&["first"][..], &["second\0", "first"]] {
+        assert_fields(&send(&stream, keys), json!({"success": false, "code": "key_gone"}));
+    }
+    assert_eq!(stream.keys(json!({})), ["second\0"]);
+    assert_eq!(column(&stream.tenant.pop("sink", "autoAck=true"), "data"), ["closed"]);
+
+    // Only the first operation on a key needs the stored one.
+    let operations = [upsert("new", 1), delete("new"), delete("second\0"), delete("second\0")];
+    stream.commit(json!({"state_ops": operations}));
+    stream.assert_effects(&[]);
+}
+
+#[test]
+fn flush_is_rolled_back_while_its_partition_is_leased() {
+    let mut stream = Stream::on(Tenant::new());
+    stream.commit(with(stream.cycle("a", 1), json!({"release_lease": false})));
+    let assert_rolled_back = |stream: &Stream| {
+        let response = stream.post("cycle", flush(&["a"])).expect(200);
+        assert_fields(&response, json!({"success": false, "code": "partition_leased"}));
+    };
+    assert_rolled_back(&stream);
+    stream.commit_state(json!([]));
+    stream.lease_id = stream.claim("claimed")["lease_id"].take();
+    assert_rolled_back(&stream);
+    stream.assert_effects(&["a"]);
+
+    // Neither an expired lease nor that of another group counts.
+    stream.commit(with(stream.cycle("", 0), json!({"state_ops": [], "push_items": []})));
+    stream.tenant.post("push", push("q", "d")).expect(201);
+    for query in ["consumerGroup=other", &format!("{POP}&leaseSeconds=1")] {
+        assert_ne!(stream.tenant.pop("q", query), json!([]));
+    }
+    eventually_within(WAIT_TIMEOUT, "the lease expires", || {
+        stream.post("cycle", flush(&["a"])).expect(200)["success"] == true
+    });
 }
 
 #[test]
@@ -212,6 +277,11 @@ fn state_reads_fetch_only_the_selected_keys() {
         let fetched: i64 = client.query_one(sql, &[]).unwrap().get(0);
         assert!(fetched < 100, "{filter}: {fetched} rows");
     }
+    let lookup = include_str!("../../src/durable/streams/sql/missing_key.sql");
+    client.batch_execute(&format!("PREPARE missing AS {lookup}")).unwrap();
+    assert_eq!(client.execute("EXECUTE missing(1, 1, '{7,5555,none}')", &[]).unwrap(), 1);
+    let sql = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'stream_state'";
+    assert!(client.query_one(sql, &[]).unwrap().get::<_, i64>(0) < 100);
 }
 
 #[test]
@@ -278,7 +348,7 @@ fn replay_for_another_group_is_no_backlog() {
 #[test]
 fn other_tenants_cannot_use_a_query() {
     let owner = Stream::on(Tenant::new());
-    owner.commit(json!({"state_ops": [upsert("secret", 1)]}));
+    owner.commit(with(owner.cycle("a", 1), json!({"release_lease": false})));
     let other = Stream { tenant: Tenant::new(), ..owner };
     assert_eq!(other.post("cycle", other.cycle("c", 3)).expect(200)["code"], "not_found");
     other.claim("missing");
@@ -296,7 +366,7 @@ fn state_is_listed_by_partition_and_deleted_with_the_queue() {
         .tenant
         .post("push", json!({"items": [{"queue": "q", "partition": "p", "payload": 1}]}))
         .expect(201);
-    let second = stream.tenant.pop("q", POP)[0]["partitionId"].take();
+    let second = stream.tenant.pop("q", &format!("{POP}&autoAck=true"))[0]["partitionId"].take();
     stream.commit(
         json!({"partition_id": second, "state_ops": numbered(3_000, |key| upsert(key, 1))}),
     );

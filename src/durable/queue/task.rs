@@ -29,6 +29,8 @@ pub(crate) struct Scratch {
     pub(crate) spool_position: Option<u64>,
     /// The results of KV prefix reads.
     pub(crate) kv_pages: Vec<KvPage>,
+    /// Whether all state keys that a stream's flush deletes exist.
+    pub(crate) has_flushed_keys: Option<bool>,
     pub(crate) expired_keys: Option<DuePage<(i64, StateKey)>>,
     /// The expiry checks that are due.
     pub(crate) checks: Option<Vec<(ExpiryCheck, BacklogPage)>>,

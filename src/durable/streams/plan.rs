@@ -20,12 +20,12 @@ use crate::types::{
 use queen_types::RequestError;
 
 /// A partition of a query's source queue.
-struct Source {
-    query_id: i64,
-    partition: PartitionRef,
+pub(super) struct Source {
+    pub(super) query_id: i64,
+    pub(super) partition: PartitionRef,
     group: Box<str>,
     /// `None` if the group has never popped from the queue.
-    cursor: Option<CursorRef>,
+    pub(super) cursor: Option<CursorRef>,
 }
 
 impl Planner<'_> {
@@ -50,7 +50,7 @@ impl Planner<'_> {
         Ok(Ok(Reply::Cycle(Box::new(CycleOutcome { cycle: cycle.clone(), result }))))
     }
 
-    /// Finds the source partition, checks the lease if there is one, and sets the group of the ack.
+    /// Finds the source partition, checks the cycle's fence, and sets the group of the ack.
     fn validate_cycle(&mut self, cycle: &mut Cycle) -> Plan<Result<Source, CycleError>> {
         let Some(source) =
             self.source(cycle.query_id, cycle.partition_id, cycle.group.as_deref())?
@@ -58,7 +58,7 @@ impl Planner<'_> {
             return Ok(Err(CycleError::UnknownSource));
         };
         let Some(lease) = &cycle.lease else {
-            return Ok(Ok(source));
+            return Ok(self.validate_flush(cycle, &source)?.map(|()| source));
         };
         let fence = LeaseCheck::of(Some(&lease.id));
         let is_leased = |cursor| fence.admits(&self.cache.cursor(cursor), self.sent_us);

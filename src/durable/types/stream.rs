@@ -66,6 +66,10 @@ pub(crate) enum CycleError {
     UnknownSource,
     /// The cycle's lease is not the current one on the partition.
     Lease,
+    /// The cycle has no lease, and the group has one on the partition.
+    PartitionLeased,
+    /// The cycle has no lease, and deletes a key that does not exist.
+    KeyGone,
     Transaction(RollbackReason),
 }
 

@@ -140,7 +140,7 @@ fn deleted_stream_query_leaves_nothing() {
         let query = register(&tenant);
         assert_eq!(query["fresh"], true);
         if has_group {
-            tenant.pop("q", "consumerGroup=streams.s&subscriptionMode=all");
+            tenant.pop("q", "consumerGroup=streams.s&autoAck=true");
         }
         assert!(write_state(&tenant, &query, &message));
         assert_eq!(delete(), json!({"success": true, "name": "s", "deleted": true}));

@@ -37,7 +37,7 @@ pub(crate) struct CycleRequest<'a> {
     #[serde(borrow)]
     #[schemars(with = "Option<Vec<Item<'a>>>")]
     push_items: Option<Vec<&'a RawValue>>,
-    /// Without it the cycle is not fenced, so a repeat is applied again.
+    /// Without it the cycle is rolled back if the group has a lease on the partition (`partition_leased`), or if a key that it deletes does not exist (`key_gone`).
     ack: Option<CycleAck>,
     /// With `false`, unsettled messages stay leased until the lease expires.
     release_lease: Option<bool>,
@@ -283,6 +283,12 @@ fn describe(error: &CycleError) -> (&'static str, String) {
             ("not_found", "the query is not registered, or its source has no such partition")
         }
         CycleError::Lease => ("rejected_ack", ack_error_message(AckError::Lease)),
+        CycleError::PartitionLeased => {
+            ("partition_leased", "a runner has leased the partition; read the state again later")
+        }
+        CycleError::KeyGone => {
+            ("key_gone", "another cycle has already deleted one of the keys; read the state again")
+        }
     };
     (code, text.to_owned())
 }
@@ -290,7 +296,7 @@ fn describe(error: &CycleError) -> (&'static str, String) {
 pub const DOC: Doc = Doc::new(Tag::Streams, "Commit a stream cycle")
     .bounds(
         "10,000 state operations and 10,000 pushes within `QUEEN_MAX_BODY_BYTES`, and one ack. \
-         Stored state is not read.",
+         Without an ack, each deleted key is looked up.",
     )
     .body::<CycleRequest<'_>>()
     .returns::<CycleResponse<'_>>();

@@ -14,8 +14,6 @@ use super::backup_tools::{InstalledTools, Tool, failed};
 use super::{CliResult, output};
 use queen_config::Config;
 
-/// Skips the ids and KV versions that may have been issued after the backup was taken.
-const ADVANCE_IDS_SQL: &str = "SELECT queen.advance_ids()";
 /// The first bytes of a dump.
 const DUMP_MAGIC: &[u8] = b"PGDMP";
 /// The major version that added `transaction_timeout`, which its `pg_restore` always sets.
@@ -120,7 +118,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
         pg_restore.wait(&database.signals, tick)?;
         filter.map_or(Ok(()), |filter| filter.wait(&database.signals, tick))?;
         database.signals.wait_until_ready(&script, PollFlags::OUT)?;
-        Ok((&script).write_all(format!("{ADVANCE_IDS_SQL};\nCOMMIT;\n").as_bytes())?)
+        Ok((&script).write_all(b"COMMIT;\n")?)
     };
     let written = write_script();
     drop(script);

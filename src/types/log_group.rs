@@ -40,6 +40,12 @@ impl LogGroups {
 /// Each group allocates ids from its own range of 2^47 values; see `queen.init_log_groups`.
 const ID_BITS: u32 = 47;
 
+/// The ids that a group may allocate.
+pub fn ids_of_log_group(group: LogGroup) -> Range<i64> {
+    let start = (group as i64) << ID_BITS;
+    start + 1..start + (1 << ID_BITS)
+}
+
 /// The group that allocated the id of a queue, partition or consumer group.
 pub fn log_group_of_id(id: i64) -> LogGroup {
     (id >> ID_BITS) as usize

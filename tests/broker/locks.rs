@@ -1,5 +1,9 @@
 //! Locks, semaphores and their guards.
 
+use std::fs;
+
+use crate::durable::fixture::wait_until_disconnected;
+use crate::support::data_dir::copy;
 use crate::tenant::*;
 
 /// A `renew` or `release` of the permit that an earlier result granted.
@@ -150,4 +154,41 @@ fn oversized_get_is_rejected_and_changes_nothing() {
     let results = tenant.batch("locks", batch(4, "bob"));
     assert_eq!(results[3]["holders"][999]["slot"], 999);
     assert_eq!(results[4]["acquired"], true);
+}
+
+#[test]
+fn tokens_and_versions_increase_when_the_database_returns_to_a_snapshot() {
+    let fixture = start_on(Server::start().database(), &[("QUEEN_LOG_GROUPS", "2")]);
+    let (server, tenant) = (fixture.database.server(), Tenant::on(&fixture.broker));
+    let (cluster, snapshot) = (server.data_dir().cluster(), server.data_dir().root().join("copy"));
+    let while_stopped = |action: &dyn Fn()| {
+        server.stop();
+        wait_until_disconnected(&fixture.broker);
+        action();
+        server.restart();
+        eventually_within(WAIT_TIMEOUT, "a term has begun", || {
+            tenant.request("GET", "kv/n/k", "").status == 200
+        });
+    };
+    let take_lock_and_write = |owner: &str| {
+        let permit = tenant.run("locks", acquire(owner), json!({"acquired": true}));
+        (permit, tenant.write(put("k", owner)))
+    };
+    tenant.write(put("k", "before"));
+    while_stopped(&|| copy(&cluster, &snapshot));
+    let (mut lost_permit, mut lost_version) = take_lock_and_write("ada");
+    for owner in ["bob", "cy"] {
+        while_stopped(&|| {
+            fs::remove_dir_all(&cluster).unwrap();
+            copy(&snapshot, &cluster);
+        });
+        let (permit, version) = take_lock_and_write(owner);
+        let token = permit["token"].as_u64().unwrap();
+        assert!(lost_version < token && token < version, "{lost_version}, {token}, {version}");
+        assert!(version < 1 << 53, "{version} is not a safe integer in JavaScript");
+        assert_eq!(guarded_write(&tenant, &lost_permit)["success"], false);
+        let stale = with(put("k", "stale"), json!({"expect": lost_version}));
+        tenant.run("kv", stale, json!({"applied": false}));
+        (lost_permit, lost_version) = (permit, version);
+    }
 }

@@ -237,7 +237,7 @@ const REDUCE_LISTING_LIMIT: &str = "
 /// into the reduced limit.
 const ENLARGE_QUEUES: &str = "
     WITH copies AS (
-      SELECT part.id * 1000000 + n AS new_id, n, part.queue_id, segment.*
+      SELECT part.id % 1000 * 1000000 + n AS new_id, n, part.queue_id, segment.*
       FROM queen.durable_segment AS segment, queen.durable_partition AS part, generate_series(2, 190) AS n
       WHERE part.id = segment.partition_id
     ), partitions AS (
@@ -246,7 +246,7 @@ const ENLARGE_QUEUES: &str = "
     )
     INSERT INTO queen.durable_segment SELECT new_id, 0, created_us, count, hashes, payload FROM copies;
     INSERT INTO queen.durable_group (id, tenant, queue, name, mode, created_us)
-    SELECT id * 1000000 + n, tenant, name, 'g' || n, 'all', created_us
+    SELECT id % 1000 * 1000000 + n, tenant, name, 'g' || n, 'all', created_us
     FROM queen.durable_queue, generate_series(1, 50) AS n";
 
 #[test]

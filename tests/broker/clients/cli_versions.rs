@@ -50,7 +50,6 @@ fn newer_tools_restore_to_an_older_server() {
     let script = r#"case $0 in *psql) exec "$real" "$@" ;; esac
         echo "SET transaction_timeout = 0;
 CREATE SCHEMA queen;
-CREATE FUNCTION queen.advance_ids() RETURNS void LANGUAGE sql AS '';
 CREATE TABLE queen.t (line text);
 COPY queen.t FROM stdin;
 SET transaction_timeout = 0;

@@ -5,6 +5,9 @@ use std::time::Duration;
 use super::*;
 use crate::support::eventually_within;
 
+/// So high that a new term does not advance it.
+const NEXT_ID: i64 = (1 << 47) - 13;
+
 fn every_kind_of_row() -> WriteSet {
     let row =
         QueueRow { namespace: "n".into(), options: QueueOptions::implicit(), ..queue(10, "new") };
@@ -24,7 +27,7 @@ fn every_kind_of_row() -> WriteSet {
         cursors: [((12, 11), LEASED)].into(),
         dead_letters: vec![dead_letter(10, 11, 0)],
         spool_positions: [(Uuid::max(), 9)].into(),
-        next_id: Some(13),
+        next_id: Some(NEXT_ID),
         ..WriteSet::default()
     }
 }
@@ -56,7 +59,7 @@ fn rows_are_loaded_as_written() {
     });
     sweep(&mut fixture.storage, 100);
     assert_eq!(fixture.counts(), "2 0 0 0 0");
-    assert_eq!(lead(&fixture.database, "b").1.next_id, 13);
+    assert_eq!(lead(&fixture.database, "b").1.next_id, NEXT_ID);
 }
 
 #[test]

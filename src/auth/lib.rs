@@ -20,7 +20,8 @@ pub use origin::{LinkRisk, OriginError, OriginPolicy};
 pub use scope::{Action, Class, Pattern, SCOPE_CLAIM, Scope, ScopeDenied, ScopeError};
 pub use settings::TokenSettings;
 pub use token::{
-    AuthError, Authenticator, Principal, SessionToken, TokenState, TokenVerifier, bearer_token,
+    ALL_TENANTS, AuthError, Authenticator, Principal, SessionToken, TokenState, TokenVerifier,
+    bearer_token,
 };
 pub use verification_key::parse_key;
 

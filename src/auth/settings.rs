@@ -21,6 +21,8 @@ pub struct TokenSettings {
     pub role_claims: [String; 2],
     /// Name or dotted path of the claim that binds a token to a tenant.
     pub tenant_claim: String,
-    /// Whether only administrators may omit that claim.
+    /// Whether tenants exist. If not, a token without that claim covers the whole broker.
+    pub has_tenancy: bool,
+    /// Whether a token without that claim is rejected.
     pub requires_tenant: bool,
 }

@@ -36,7 +36,7 @@ pub(super) struct Options {
     /// Takes precedence over `token`.
     #[arg(skip)]
     pub token_file: Option<TokenFile>,
-    /// Tenant UUID
+    /// Tenant UUID. `token` also accepts '*', for all tenants
     #[arg(long, global = true, env = "QUEEN_TENANT", value_parser = trimmed)]
     pub tenant: Option<String>,
     /// Use ephemeral queues instead of durable ones

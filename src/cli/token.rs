@@ -2,7 +2,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use queen_auth::{Access, Action, Class, SCOPE_CLAIM, Scope, ScopeError};
+use queen_auth::{ALL_TENANTS, Access, Action, Class, SCOPE_CLAIM, Scope, ScopeError};
+use queen_types::TenantId;
 use serde_json::{Map, Value, json};
 
 use super::{CliError, CliResult, args, output};
@@ -74,6 +75,20 @@ fn scope_claim(args: &TokenArgs) -> Result<Value, CliError> {
     }
 }
 
+/// Returns null if there is no tenant.
+fn tenant_claim(args: &TokenArgs, tenant: Option<&str>) -> Result<Value, CliError> {
+    let problem = match tenant {
+        Some(ALL_TENANTS) if args.role == Access::EndUser.name() => {
+            "an end user belongs to one tenant; give --tenant its UUID"
+        }
+        Some(text) if text != ALL_TENANTS && TenantId::parse(text).is_none() => {
+            "--tenant must be a UUID, or '*' for all tenants"
+        }
+        _ => return Ok(json!(tenant)),
+    };
+    Err(CliError::Usage(problem.to_owned()))
+}
+
 pub(super) fn issue(args: &TokenArgs, tenant: Option<&str>) -> CliResult {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     // As in the broker, every value but the secret is trimmed.
@@ -86,7 +101,7 @@ pub(super) fn issue(args: &TokenArgs, tenant: Option<&str>) -> CliResult {
     let expiry_s = now_s.saturating_add(args.ttl.as_secs());
     let mut claims = Map::from_iter([
         (or("JWT_ROLES_CLAIM", "role"), json!(args.role)),
-        (or("JWT_TENANT_CLAIM", "tenant"), json!(tenant)),
+        (or("JWT_TENANT_CLAIM", "tenant"), tenant_claim(args, tenant)?),
         ("sub".to_owned(), json!(args.subject)),
         ("iss".to_owned(), json!(setting("JWT_ISSUER"))),
         ("aud".to_owned(), json!(setting("JWT_AUDIENCE"))),

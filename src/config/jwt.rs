@@ -81,6 +81,7 @@ impl Loader {
             skip_paths: self.skip_paths(args.jwt_skip_paths.as_deref().unwrap_or_default()),
             role_claims: [args.jwt_roles_claim.clone(), args.jwt_roles_array_claim.clone()],
             tenant_claim: args.jwt_tenant_claim.clone(),
+            has_tenancy: tenancy,
             requires_tenant: tenancy && !args.jwt_trust_tenant_header,
         };
         let keys = self.jwt_keys(args, algorithm)?;

@@ -449,11 +449,12 @@ pub(super) struct JwtArgs {
     /// Second claim to read roles from.
     #[arg(long, env = "JWT_ROLES_ARRAY_CLAIM", default_value = "roles")]
     pub jwt_roles_array_claim: String,
-    /// Claim that binds a token to the tenant with that UUID. It can be a path such as `org.id`.
+    /// Claim that binds a token to the tenant with that UUID, or has `*` for all tenants. It can be
+    /// a path such as `org.id`.
     #[arg(long, env = "JWT_TENANT_CLAIM", default_value = "tenant")]
     pub jwt_tenant_claim: String,
-    /// Let tokens without a tenant claim act for any tenant. Safe only behind a proxy that sets
-    /// `x-queen-tenant`.
+    /// Let tokens without a tenant claim act for the tenant in `x-queen-tenant`. Safe only behind a
+    /// proxy that sets that header.
     #[arg(long, env = "JWT_TRUST_TENANT_HEADER", default_value = "off")]
     #[arg(value_parser = switch)]
     pub jwt_trust_tenant_header: Switch,

@@ -36,7 +36,7 @@ def queen(*arguments):
     return subprocess.check_output([QUEEN, *arguments], text=True).strip()
 
 
-TOKEN = queen("token", "admin")
+TOKEN = queen("token", "admin", "--tenant", "*")
 
 
 def headers(tenant):

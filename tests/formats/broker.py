@@ -113,7 +113,8 @@ class Client:
     def __init__(self, broker, tenant):
         self.url = broker.url
         self.tenant = tenant
-        self.headers = {"authorization": f"Bearer {admin_token(tenant)}"}
+        self.has_wildcard_claim = not tenant
+        self.headers = {"authorization": f"Bearer {admin_token(tenant or '*')}"}
         if tenant:
             self.headers["x-queen-tenant"] = tenant
 
@@ -125,6 +126,11 @@ class Client:
         except urllib.error.HTTPError as error:
             response = error
         with response:
+            # A release that rejects the claim "*" gives all tenants to an admin without a claim.
+            if response.status == 401 and self.has_wildcard_claim:
+                self.has_wildcard_claim = False
+                self.headers["authorization"] = f"Bearer {admin_token(None)}"
+                return self.send(method, path, body)
             return response.status, json.loads(response.read() or "null")
 
     def call(self, method, path, body=None):

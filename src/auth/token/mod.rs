@@ -21,6 +21,9 @@ use queen_types::limits;
 /// Capacity of each core's cache of verified tokens.
 const CACHED_TOKENS_MAX: usize = 1_024;
 
+/// The tenant claim of a token that may act for any tenant.
+pub const ALL_TENANTS: &str = "*";
+
 /// Verifies signatures and claims. Shared by all cores.
 #[derive(Debug)]
 pub struct TokenVerifier {
@@ -70,8 +73,6 @@ impl TokenVerifier {
         };
         let scope = claims.get(SCOPE_CLAIM).map(|claim| Scope::parse(claim, subject.as_deref()));
         let scope = scope.transpose().map_err(AuthError::InvalidScope)?.map(Arc::new);
-        let tenant = find_claim(&claims, &self.settings.tenant_claim)
-            .map(|claim| claim.as_str().and_then(TenantId::parse).ok_or(AuthError::InvalidTenant));
         let role_claims = self.settings.role_claims.iter();
         let roles = role_claims.filter_map(|path| find_claim(&claims, path));
         let level = roles.fold(Access::Authenticated, add_roles);
@@ -83,8 +84,20 @@ impl TokenVerifier {
         Ok(VerifiedToken {
             expires_at: time_claim(&claims, "exp")?.ok_or(AuthError::Claim("exp"))?,
             not_before: time_claim(&claims, "nbf")?.unwrap_or_default(),
-            principal: Principal { level, subject, tenant: tenant.transpose()?, scope },
+            principal: Principal { level, subject, tenant: self.tenant(&claims, level)?, scope },
         })
+    }
+
+    fn tenant(&self, claims: &Map<String, Value>, level: Access) -> Result<TenantClaim, AuthError> {
+        match find_claim(claims, &self.settings.tenant_claim).map(Value::as_str) {
+            None if self.settings.has_tenancy => Ok(TenantClaim::Missing),
+            None => Ok(TenantClaim::All),
+            // An end user is not trusted, and would have separate quotas in every tenant.
+            Some(Some(ALL_TENANTS)) if level != Access::EndUser => Ok(TenantClaim::All),
+            Some(text) => {
+                text.and_then(TenantId::parse).map(TenantClaim::One).ok_or(AuthError::InvalidTenant)
+            }
+        }
     }
 }
 
@@ -137,23 +150,32 @@ impl VerifiedToken {
     }
 }
 
+/// The tenants for which a token may act.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TenantClaim {
+    One(TenantId),
+    All,
+    /// Only a trusted header can assign the tenant.
+    Missing,
+}
+
 /// The identity and access level of a caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal {
     level: Access,
     subject: Option<Arc<str>>,
-    tenant: Option<TenantId>,
+    tenant: TenantClaim,
     scope: Option<Arc<Scope>>,
 }
 
 impl Principal {
     /// The principal of requests that are exempt from authentication.
     pub const UNCHECKED: Principal =
-        Principal { level: Access::Admin, subject: None, tenant: None, scope: None };
+        Principal { level: Access::Admin, subject: None, tenant: TenantClaim::All, scope: None };
 
     /// Restores a principal that another broker has authenticated.
     pub fn new(level: Access, subject: Option<Arc<str>>) -> Principal {
-        Principal { level, subject, tenant: None, scope: None }
+        Principal { level, subject, tenant: TenantClaim::Missing, scope: None }
     }
 
     pub fn with_scope(self, scope: Option<Arc<Scope>>) -> Principal {
@@ -174,12 +196,23 @@ impl Principal {
 
     /// The tenant to which the token is bound. Only the broker that received the request knows it.
     pub fn tenant(&self) -> Option<TenantId> {
-        self.tenant
+        match self.tenant {
+            TenantClaim::One(tenant) => Some(tenant),
+            TenantClaim::All | TenantClaim::Missing => None,
+        }
     }
 
-    /// Whether only a trusted header can assign the tenant. An administrator may choose any.
+    /// Whether only a trusted header can assign the tenant.
     pub fn lacks_tenant(&self) -> bool {
-        self.tenant.is_none() && self.level != Access::Admin
+        self.tenant == TenantClaim::Missing
+    }
+
+    /// Checks that the caller may read or change something that all tenants share.
+    ///
+    /// # Errors
+    /// [`AuthError::NeedsAllTenants`] if it acts for only one.
+    pub fn require_all_tenants(&self) -> Result<(), AuthError> {
+        if self.tenant == TenantClaim::All { Ok(()) } else { Err(AuthError::NeedsAllTenants) }
     }
 
     pub fn level(&self) -> Access {
@@ -251,7 +284,9 @@ pub enum AuthError {
     NotYetValid,
     #[error("token header kid matches no usable key from JWT_JWKS_URL")]
     UnknownKey,
-    #[error("the token's tenant claim (JWT_TENANT_CLAIM) must be a UUID")]
+    #[error(
+        "the token's tenant claim (JWT_TENANT_CLAIM) must be a UUID, or * unless its role is end-user"
+    )]
     InvalidTenant,
     #[error(transparent)]
     InvalidScope(ScopeError),
@@ -264,7 +299,8 @@ pub enum AuthError {
     )]
     NotForEndUsers,
     #[error(
-        "token has no tenant claim (JWT_TENANT_CLAIM); add one, or set JWT_TRUST_TENANT_HEADER"
+        "token has no tenant claim (JWT_TENANT_CLAIM); add one with the tenant's UUID, or with * \
+         for all tenants, as `queen token --tenant` does"
     )]
     MissingTenant,
     #[error("token is bound to another tenant; check x-queen-tenant and QUEEN_TENANCY_HEADER")]
@@ -273,8 +309,8 @@ pub enum AuthError {
     OtherTenantInFrame,
     #[error("a token without a tenant claim cannot replace the handshake's token; reconnect")]
     OtherToken,
-    #[error("this route affects all tenants; use an admin token without a tenant claim")]
-    BoundToTenant,
+    #[error("this route affects all tenants; use a token whose tenant claim is *")]
+    NeedsAllTenants,
     /// The token is valid but its roles are insufficient.
     #[error("insufficient permissions: requires the role {}", .needed.name())]
     Forbidden { needed: Access },
@@ -292,7 +328,7 @@ impl AuthError {
                 | AuthError::OtherToken
                 | AuthError::OtherUser
                 | AuthError::NotForEndUsers
-                | AuthError::BoundToTenant
+                | AuthError::NeedsAllTenants
         )
     }
 }

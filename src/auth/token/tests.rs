@@ -15,6 +15,7 @@ fn settings() -> TokenSettings {
     TokenSettings {
         algorithm: Algorithm::HS256,
         tenant_claim: "tenant".to_owned(),
+        has_tenancy: true,
         requires_tenant: false,
         issuer: None,
         audience: None,

@@ -11,7 +11,6 @@ use queen_api::openapi::{Doc, Tag};
 use queen_api::series::{Point, SeriesHeader, SeriesParams, parse_window};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
-use queen_auth::AuthError;
 use queen_metrics::{
     CoreCounters, Interval, Latencies, MessageRates, ProcessStats, lock, per_second, unix_now_us,
 };
@@ -160,9 +159,7 @@ pub(crate) fn system_metrics(
     broker: &BrokerState,
     request: &Request<'_>,
 ) -> Result<LocalResponse, ApiError> {
-    if request.principal.tenant().is_some() {
-        return Err(AuthError::BoundToTenant.into());
-    }
+    request.principal.require_all_tenants()?;
     let window = parse_window(request)?;
     let history = lock(&broker.monitor.history);
     let time_series = Vec::from_iter(window.starts_us().filter_map(|start_us| {

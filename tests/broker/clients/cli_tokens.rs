@@ -14,6 +14,22 @@ fn token(lifetime: &str) -> String {
     shell.run(&[(&format!("token admin --ttl {lifetime}"), 0, ".")])
 }
 
+#[test]
+fn token_covers_all_tenants_only_if_asked() {
+    let builder = BrokerBuilder::any().set("JWT_SECRET", SECRET).set("JWT_ENABLED", "on");
+    let broker = builder.set("QUEEN_TENANCY_HEADER", "on").start();
+    let shell = Shell(vec![("JWT_SECRET", SECRET.to_owned())]);
+    for (command, status) in [("token admin", 403), ("token admin --tenant *", 200)] {
+        let header = format!("Bearer {}", shell.run(&[(command, 0, ".")]).trim());
+        let mut client = broker.plain_client().with_header("authorization", &header);
+        assert_eq!(client.get("/api/v1/system/metrics").status, status, "{command}");
+    }
+    shell.run(&[
+        ("token admin --tenant acme", 2, "must be a UUID"),
+        ("token end-user --subject ada --consume ephemeral:q --tenant *", 2, "one tenant"),
+    ]);
+}
+
 struct Running(Child);
 
 impl Drop for Running {

@@ -130,10 +130,8 @@ impl Walk<'_> {
             let is_allowed = Access::from_role(role).includes(needed) && !is_broker_wide;
             assert_eq!(status_for(intruder()) != 403, is_allowed, "{role} {sample:?}");
             assert_eq!(status_for(as_owner(intruder())), 403, "{role} {sample:?}");
-            if role != "admin" {
-                let unbound = as_owner(self.client(json!({"role": role})));
-                assert_eq!(status_for(unbound), 403, "{role} {sample:?}");
-            }
+            let misnamed = as_owner(self.client(json!({"role": role, "tenant_id": INTRUDER})));
+            assert_eq!(status_for(misnamed), 403, "{role} {sample:?}");
         }
         send(self.client(json!({"role": "read-only", "tenant": OWNER})));
         let actions = json!({"produce": ["*"], "consume": ["*"], "manage": ["*"]});
@@ -151,7 +149,7 @@ impl Walk<'_> {
     fn send_scoped(&self, sample: &Sample, tenant: &str, names: &[&str]) -> Response {
         let actions = json!({"produce": names, "consume": names, "manage": names});
         let scope = json!({"ephemeral": actions, "durable": actions, "kv": actions});
-        let client = self.client(json!({"role": "admin", "queen_scope": scope}));
+        let client = self.client(json!({"role": "admin", "tenant": "*", "queen_scope": scope}));
         let client = client.with_header("x-queen-tenant", tenant);
         self.send(client, sample.method, &sample.target, sample.body)
     }

@@ -52,7 +52,7 @@ pub(super) static TENANTS: [Tenant; 2] = [
 ];
 
 pub(super) static OPERATOR_TOKEN: LazyLock<String> =
-    LazyLock::new(|| bearer_with(json!({"role": "admin"})));
+    LazyLock::new(|| bearer_with(json!({"role": "admin", "tenant": "*"})));
 
 /// Returns the response if it is a success. Other outcomes are normal while a broker is down or
 /// overloaded, except for a 500 or a hang.

@@ -176,12 +176,13 @@ fn tenant_claim_settings() {
         json!({"role": "admin", "org": other}),
         json!({"role": "admin", "org": "acme"}),
         json!({"role": "read-only"}),
-        json!({"role": "admin"}),
+        json!({"role": "admin", "tenant": "*"}),
+        json!({"role": "admin", "org": "*"}),
     ];
     for (tenancy, trust, expected) in [
-        ("on", "off", [200, 403, 401, 403, 200]),
-        ("on", "on", [200, 403, 401, 200, 200]),
-        ("off", "off", [403, 403, 401, 200, 200]),
+        ("on", "off", [200, 403, 401, 403, 403, 200]),
+        ("on", "on", [200, 403, 401, 200, 200, 200]),
+        ("off", "off", [403, 403, 401, 200, 200, 200]),
     ] {
         let broker = BrokerBuilder::any()
             .set("JWT_ENABLED", "on")

@@ -139,7 +139,7 @@ fn session_ends_when_its_key_is_removed() {
 fn tenants_share_no_queues() {
     let broker = with_auth().set("QUEEN_TENANCY_HEADER", "on").start();
     let own_token = token(json!({"tenant": OWN}));
-    let admin_token = token(json!({"role": "admin"}));
+    let admin_token = token(json!({"role": "admin", "tenant": "*"}));
     for (fields, status) in [
         (json!({"token": own_token, "tenant": OTHER}), 403),
         (json!({"token": token(json!({})), "tenant": OWN}), 403),

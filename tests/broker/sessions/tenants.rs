@@ -59,7 +59,7 @@ fn client(broker: &Broker, tenants: &[&str], token: Option<&str>) -> Client {
 
 /// Gives the tenant a member with this label, by which others can tell where they are.
 fn mark(broker: &Broker, tenant: &str, label: &str) -> Session {
-    let admin = token(json!({"role": "admin"}));
+    let admin = token(json!({"role": "admin", "tenant": "*", "org": {"id": "*"}}));
     let mut session = Session::connect(client(broker, &[tenant], Some(&admin)), json!({}));
     session.subscribe("tenant", json!({"label": label}));
     session.kept_open()
@@ -107,27 +107,32 @@ fn frame_cannot_override_the_header_or_the_claim() {
         ("no token", None),
         ("claim", Some(json!({"tenant": A}))),
         ("admin with a claim", Some(json!({"tenant": A, "role": "admin"}))),
-        ("admin", Some(json!({"role": "admin"}))),
+        ("all tenants", Some(json!({"tenant": "*"}))),
         ("no claim", Some(json!({}))),
+        ("admin without a claim", Some(json!({"role": "admin"}))),
     ]
     .map(|(name, claims)| (name, claims.map(token)));
     let skipping = trusting().set("JWT_SKIP_PATHS", format!("{SESSION_PATH},{MEMBERS}"));
     let [unauthorized, forbidden, default] = ["401", "403", "default"].map(always);
     let modes = [
-        ("no authentication", with_tenancy(BrokerBuilder::any()), [ANY_TENANT; 5]),
-        ("skipped paths", skipping, [ANY_TENANT; 5]),
+        ("no authentication", with_tenancy(BrokerBuilder::any()), [ANY_TENANT; 6]),
+        ("skipped paths", skipping, [ANY_TENANT; 6]),
         (
             "claim required",
             with_tenancy(with_auth()),
-            [unauthorized, CLAIM_IS_A, CLAIM_IS_A, ANY_TENANT, forbidden],
+            [unauthorized, CLAIM_IS_A, CLAIM_IS_A, ANY_TENANT, forbidden, forbidden],
         ),
         (
             "header trusted",
             trusting(),
-            [unauthorized, CLAIM_IS_A, CLAIM_IS_A, ANY_TENANT, ONLY_THE_HEADER],
+            [unauthorized, CLAIM_IS_A, CLAIM_IS_A, ANY_TENANT, ONLY_THE_HEADER, ONLY_THE_HEADER],
         ),
-        ("no tenancy", with_auth(), [unauthorized, forbidden, forbidden, default, default]),
-        ("neither", BrokerBuilder::any(), [default; 5]),
+        (
+            "no tenancy",
+            with_auth(),
+            [unauthorized, forbidden, forbidden, default, default, default],
+        ),
+        ("neither", BrokerBuilder::any(), [default; 6]),
     ];
     for (mode, builder, tables) in modes {
         let broker = builder.start();
@@ -156,12 +161,12 @@ fn token_without_a_claim_cannot_replace_that_of_the_handshake() {
     let unbound = token(json!({}));
     let handshake = || client(&broker, &[A], Some(&first));
     let mut session = Session::connect(handshake(), json!({}));
-    for refused in [&unbound, &token(json!({"tenant": B}))] {
+    for refused in [&unbound, &token(json!({"role": "admin"})), &token(json!({"tenant": B}))] {
         assert_rejected(handshake(), json!({"token": refused}), 403);
         session.expect_error(403, "forbidden", renew(refused));
         session.expect_error(403, "forbidden", serve_frame("q"));
     }
-    for accepted in [&token(json!({"tenant": A})), &token(json!({"role": "admin"})), &first] {
+    for accepted in [&token(json!({"tenant": A})), &token(json!({"tenant": "*"})), &first] {
         Session::connect(handshake(), json!({"token": accepted}));
         session.expect(200, renew(accepted));
         session.expect_error(403, "forbidden", renew(&unbound));
@@ -189,4 +194,32 @@ fn nested_claim_binds_an_admin_to_its_tenant() {
         let mut client = client(&broker, &[], Some(&admin));
         client.get("/api/v1/system/ephemeral").assert_error(403, "forbidden");
     }
+}
+
+#[test]
+fn routes_about_all_tenants_need_the_claim_for_all() {
+    let paths = ["system/metrics", "system/ephemeral", "analytics/system-metrics"];
+    let modes = [(with_tenancy(with_auth()), 403), (trusting(), 403), (with_auth(), 200)];
+    for (builder, without_claim) in modes {
+        let broker = builder.start();
+        for (claims, expected) in [
+            (json!({"role": "admin", "tenant": "*"}), [200; 3]),
+            (json!({"role": "read-only", "tenant": "*"}), [403, 403, 200]),
+            (json!({"role": "admin", "tenant": A}), [403; 3]),
+            (json!({"role": "admin"}), [without_claim; 3]),
+            (json!({"role": "read-only"}), [403, 403, without_claim]),
+        ] {
+            let mut client = client(&broker, &[A], Some(&token(claims.clone())));
+            let statuses = paths.map(|path| client.get(&format!("/api/v1/{path}")).status);
+            assert_eq!(statuses, expected, "{claims}");
+        }
+    }
+}
+
+#[test]
+fn end_user_cannot_have_all_tenants() {
+    let broker = with_tenancy(with_auth()).start();
+    let scope = json!({"ephemeral": {"consume": ["*"]}});
+    let user = token(json!({"role": "end-user", "sub": "a", "tenant": "*", "queen_scope": scope}));
+    assert_rejected(broker.plain_client(), json!({"token": user, "tenant": A}), 401);
 }

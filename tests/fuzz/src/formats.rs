@@ -78,6 +78,7 @@ fn is_accepted(token: &[u8]) -> bool {
         skip_paths: Vec::new(),
         role_claims: ["role".into(), "roles".into()],
         tenant_claim: "tenant".into(),
+        has_tenancy: true,
         requires_tenant: true,
     };
     let keys = KeyStore::fixed(DecodingKey::from_secret(SECRET).unwrap());

@@ -88,7 +88,7 @@ impl Credentials {
         let authenticator = router.authenticator.as_ref().expect("the session needs a token");
         let is_replacement = self.token.as_ref().is_some_and(|first| *first != text);
         let token = authenticator.authorize_session(text, SESSION_ACCESS)?;
-        if router.tenancy && token.principal.lacks_tenant() {
+        if token.principal.lacks_tenant() {
             if self.tenant == Err(TenantError::Missing) {
                 return Err(RequestError::bad_request(HEADER_REQUIRED).into());
             }

@@ -237,6 +237,23 @@ fn concurrent_and_repeated_flushes_close_a_window_once() {
 }
 
 #[test]
+fn window_is_not_ripe_while_a_leased_message_may_belong_to_it() {
+    let stream = Stream::on(Tenant::new());
+    let end_ms = Timestamp::now().as_millisecond() + HOUR_MS;
+    let windows = [("current", end_ms), ("past", end_ms - 2 * HOUR_MS)]
+        .map(|(key, end_ms)| upsert(key, json!({"windowEnd": end_ms})));
+    let first = json!({"state_ops": windows, "release_lease": false});
+    stream.commit(with(stream.cycle("a", 1), first));
+    let ripe = json!({"ripe_at_or_before": end_ms});
+    assert_eq!(stream.keys(ripe.clone()), ["past"]);
+    stream.commit_state(json!([]));
+    assert_eq!(stream.keys(ripe.clone()), ["current", "past"]);
+    // A claim has no messages, and its holder reads the windows to close.
+    stream.claim("claimed");
+    assert_eq!(stream.keys(ripe), ["current", "past"]);
+}
+
+#[test]
 fn flush_is_rolled_back_while_its_partition_is_leased() {
     let mut stream = Stream::on(Tenant::new());
     stream.commit(with(stream.cycle("a", 1), json!({"release_lease": false})));

@@ -11,6 +11,7 @@ use super::id;
 use crate::query::api::{ID_DENIED, NameFilter, RawJson};
 use crate::query::{self, Query, QueryContext, QueryError, QueryResult};
 use crate::queue::api::validate::parse_id;
+use crate::types::STREAM_GROUP_PREFIX;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
@@ -27,7 +28,7 @@ pub(crate) struct StreamStateFilter {
     /// Absent or empty selects all keys.
     keys: Option<Vec<String>>,
     key_prefix: Option<String>,
-    /// Selects values whose `windowEnd` is at most this many Unix milliseconds.
+    /// Selects values whose `windowEnd` is at most this many Unix milliseconds, and not after a message that the query's group has leased.
     ripe_at_or_before: Option<f64>,
 }
 
@@ -62,6 +63,8 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             return Ok(error_response(403, "scope_denied", ID_DENIED));
         }
         let query_id = queue.and(query_id);
+        let ripe_ms = ripe_ms.map(|ms| limit_to_lease(context, query_id, partition_id, ms));
+        let ripe_ms = ripe_ms.transpose()?;
         let mut body = br#"{"success":true,"rows":["#.to_vec();
         let encoded = context.encode_rows(
             include_str!("../sql/state.sql"),
@@ -79,6 +82,20 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         body.extend_from_slice(b"]}");
         Ok(JsonResponse { status: 200, body: body.into() })
     }))
+}
+
+/// Keeps a flush from reading a window to which a leased batch may add. If that batch committed
+/// before the flush, nothing would show that the flush is stale, and it would delete the additions.
+fn limit_to_lease(
+    context: &mut QueryContext<'_>,
+    query_id: Option<i64>,
+    partition_id: Option<i64>,
+    ripe_ms: f64,
+) -> QueryResult<f64> {
+    let sql = include_str!("../sql/leased_since.sql");
+    let rows = context.query(sql, &[&query_id, &partition_id, &STREAM_GROUP_PREFIX])?;
+    let created_us: Option<i64> = rows.first().map(|row| row.try_get(0)).transpose()?;
+    Ok(created_us.map_or(ripe_ms, |us| ripe_ms.min((us / 1_000) as f64)))
 }
 
 /// Appends an element to the open array in `out`.

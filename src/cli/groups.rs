@@ -127,6 +127,8 @@ fn skip(client: &Client, args: &BlockerArgs, discard_damaged: bool) -> CliResult
     let mut response: Value = client.post(&format!("{path}/skip"), body)?;
     let sentence = if response["discarded"] == true {
         format!("Discarded {name}, which was damaged.")
+    } else if response["expired"] == true {
+        format!("Skipped {name}. It had expired, so the queue's onExpired applies.")
     } else {
         format!("Moved {name} to the dead letters.")
     };

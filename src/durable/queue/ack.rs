@@ -270,8 +270,14 @@ impl Planner<'_> {
                 }
                 (status, _) => status,
             };
-            let default_retry_limit = ack.default_retry_limit;
-            Ok(AckItem { offset, status, lease, error: ack.error.as_deref(), default_retry_limit })
+            Ok(AckItem {
+                offset,
+                is_settled: offset.is_some_and(|offset| self.is_settled_by_expiry(cursor, offset)),
+                status,
+                lease,
+                error: ack.error.as_deref(),
+                default_retry_limit: ack.default_retry_limit,
+            })
         }))?;
         let time = AckTime { sent_us: self.sent_us, now_us: self.now_us };
         let options = self.options(cursor.partition.queue);

@@ -3,8 +3,8 @@
 //! Due messages are found by pops and by *checks*: stored reminders to examine part of a queue at a
 //! given time, which the background *expiry scan* runs. Stored messages are immutable, so a
 //! partition records its expired offsets in [`ExpiredOffsets`], as a prefix and individual *holes*
-//! after it. To *dispose* of a message is to apply `onExpired` to it. That is *deferred* for a
-//! group that holds a lease on the message, or whose dead letter does not fit in the batch.
+//! after it. To *dispose* of a message is to apply `onExpired` to it. That can be
+//! [deferred](super::deferred) for some groups.
 //!
 //! Expiry is not part of the request that triggers it, so it may happen during validation.
 //!
@@ -16,7 +16,6 @@ use std::ops::Range;
 
 use super::batch::BATCH_EXPIRY_WORK;
 use super::planner::{Blocked, Plan, Planner};
-use super::settle;
 use crate::cache::{CursorRef, PartitionRef, QueueKey};
 use crate::storage::{CheckSubject, ExpiredOffsets};
 use crate::types::{DueKind, QueueTtl, Record};
@@ -300,9 +299,9 @@ impl Planner<'_> {
                 self.lease_end_us(partition.cursor(group_id), offset).is_some()
             });
         let needs_disposal = !waiting.is_empty() || (groups.is_empty() && !expired_consumed);
-        if needs_disposal && self.dispose(partition, offset, &record, &mut waiting)? {
-            deferred.clear();
-        } else {
+        let is_disposed =
+            needs_disposal && self.dispose(partition, offset, &record, &mut waiting)?;
+        if !is_disposed {
             deferred.append(&mut waiting);
         }
         if !deferred.is_empty() {
@@ -314,6 +313,7 @@ impl Planner<'_> {
             .is_none_or(|due_us| due_us > self.now_us)
             && offset == self.cache.backlog_start(partition);
         self.update_expired(partition, |expired| {
+            expired.disposed.extend((is_disposed && !deferred.is_empty()).then_some(offset));
             expired.deferred.extend(deferred.into_iter().map(|group_id| (offset, group_id)));
             expired.holes.insert(offset as u64);
             if ends_prefix {
@@ -321,48 +321,6 @@ impl Planner<'_> {
             }
         });
         Ok(())
-    }
-
-    /// Disposes of the deferred messages, of all groups or of one, that no lease can complete any
-    /// more. Returns when the first of the remaining leases ends.
-    pub(crate) fn dispose_deferred(
-        &mut self,
-        partition: PartitionRef,
-        only_group_id: Option<i64>,
-    ) -> Plan<Option<i64>> {
-        let expired = self.cache.partition(partition).expired.iter();
-        let deferred = expired
-            .flat_map(|expired| expired.deferred.iter().copied())
-            .filter(|&(_, group_id)| only_group_id.is_none_or(|only| only == group_id));
-        let mut lease_ends_us = Vec::new();
-        let mut disposed = None;
-        for (offset, group_id) in Vec::from_iter(deferred) {
-            let cursor = partition.cursor(group_id);
-            if disposed == Some(offset) {
-                continue;
-            } else if let Some(end_us) = self.lease_end_us(cursor, offset) {
-                lease_ends_us.push(end_us);
-                continue;
-            }
-            self.reserve_expiry_work(partition.queue)?;
-            let exists = self.cache.queue(partition.queue).group_names.contains_key(&group_id);
-            let mut resolved = (offset, group_id)..=(offset, group_id);
-            if exists
-                && self.cache.cursor(cursor).committed <= offset
-                && let Some(record) = self.read_one(partition, offset)?
-                && self.dispose(partition, offset, &record, &mut vec![group_id])?
-            {
-                disposed = Some(offset);
-                resolved = (offset, 0)..=(offset, i64::MAX);
-            }
-            self.update_expired(partition, |expired| {
-                expired.deferred.extract_if(resolved, |_| true).for_each(drop)
-            });
-            if exists {
-                self.skip_holes(cursor);
-            }
-        }
-        Ok(lease_ends_us.into_iter().min())
     }
 
     /// Charges one unit of expiry work, or returns [`Blocked`] if the batch has reached its limit.
@@ -391,52 +349,6 @@ impl Planner<'_> {
         }
     }
 
-    /// When the cursor's lease ends, if it is live and covers `offset`.
-    fn lease_end_us(&self, cursor: CursorRef, offset: i64) -> Option<i64> {
-        let state = self.cache.cursor(cursor);
-        (state.is_leased(self.now_us) && (state.committed..state.batch_end).contains(&offset))
-            .then_some(state.lease_until_us)
-    }
-
-    /// Moves a cursor that has no lease past the expired messages in front of it.
-    fn skip_holes(&mut self, cursor: CursorRef) {
-        let cached = self.cache.partition(cursor.partition);
-        let state = self.cache.cursor(cursor);
-        if let Some(expired) = &cached.expired
-            && let start = cached.unconsumed(cursor.group_id).start
-            && let end = expired.skip(start)
-            && (end > start || expired.contains(state.committed))
-            && !state.is_leased(self.now_us)
-            && expired.deferred.iter().all(|&(_, group_id)| group_id != cursor.group_id)
-        {
-            self.move_cursor(cursor, settle::expire(&state, end, self.now_us));
-        }
-    }
-
-    /// Updates expiry state after a cursor has moved from offset `previous`: rewrites the stored
-    /// hole counts if it passed a hole, and schedules a check if the ended lease had delayed an
-    /// expiry.
-    pub(super) fn expiry_follows_cursor(
-        &mut self,
-        cursor: CursorRef,
-        previous: i64,
-        lease_ended: bool,
-    ) {
-        let partition = cursor.partition;
-        let committed = self.cache.cursor(cursor).committed;
-        let Some(expired) = &self.cache.partition(partition).expired else {
-            return;
-        };
-        let needs_check =
-            lease_ended && (!expired.deferred.is_empty() || expired.contains(committed));
-        if expired.holes_from(previous) != expired.holes_from(committed) {
-            self.update_expired(partition, |_| {});
-        }
-        if needs_check {
-            self.schedule_check(partition.queue, CheckSubject::Head(partition.id), self.now_us);
-        }
-    }
-
     /// Advances [`ExpiredOffsets::consumed_before`] to the slowest group, unless it has reached
     /// `end`.
     pub(crate) fn record_consumed(&mut self, partition: PartitionRef, end: i64) {
@@ -451,7 +363,7 @@ impl Planner<'_> {
 
     /// Changes a partition's expired offsets, and has the batch write them. An empty `change` still
     /// refreshes the values that are derived from the cursors.
-    fn update_expired(
+    pub(super) fn update_expired(
         &mut self,
         partition: PartitionRef,
         change: impl FnOnce(&mut ExpiredOffsets),

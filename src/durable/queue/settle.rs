@@ -28,6 +28,8 @@ const RENEWAL_US_MIN: i64 = 250_000;
 pub(crate) struct AckItem<'a> {
     /// `None` if no message has the ack's transaction id.
     pub(crate) offset: Option<i64>,
+    /// The message has expired and has ended for this group, although the cursor may be before it.
+    pub(crate) is_settled: bool,
     pub(crate) status: AckStatus,
     pub(crate) lease: LeaseCheck,
     /// The consumer's error message.
@@ -290,7 +292,7 @@ fn validate(before: &CursorState, sent_us: i64, item: &AckItem<'_>) -> ItemResul
     let Some(offset) = item.offset else {
         return rejected(AckError::Unresolved);
     };
-    if offset < before.committed {
+    if offset < before.committed || (item.is_settled && offset < before.batch_end) {
         return match item.status {
             AckStatus::Completed => ItemResult { noop: true, ..ItemResult::default() },
             _ => rejected(AckError::Committed),
@@ -388,6 +390,7 @@ mod tests {
     fn item(offset: i64, status: AckStatus) -> AckItem<'static> {
         AckItem {
             offset: Some(offset),
+            is_settled: false,
             status,
             lease: LeaseCheck::Lease(LEASE),
             error: None,

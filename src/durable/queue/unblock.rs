@@ -9,7 +9,7 @@ use super::planner::{Plan, Planner};
 use super::settle::{self, FailedMessage};
 use crate::cache::CursorRef;
 use crate::storage::CursorState;
-use crate::types::{DeadLetterReason, Remedy, Unblock, UnblockOutcome};
+use crate::types::{DeadLetterReason, Remedy, Skipped, Unblock, UnblockOutcome};
 
 impl Planner<'_> {
     pub(crate) fn unblock(&mut self, request: &Unblock) -> Plan<UnblockOutcome> {
@@ -34,18 +34,21 @@ impl Planner<'_> {
         }
     }
 
-    /// The message that the group must settle next, unless it has none.
+    /// The message that the group must settle next, unless it has none. `queen.blocking_offset`
+    /// names the same one.
     fn blocking_offset(&self, cursor: CursorRef) -> Option<i64> {
-        let partition = self.cache.partition(cursor.partition);
-        let unconsumed = partition.unconsumed(cursor.group_id);
-        // A conflating group was given only the last message of its lease.
-        let mut offset = unconsumed.start.max(self.delivered_range(cursor).start);
+        let unconsumed = self.cache.partition(cursor.partition).unconsumed(cursor.group_id);
+        let delivered = self.delivered_range(cursor);
+        if !delivered.is_empty() && unconsumed.contains(&delivered.start) {
+            return Some(delivered.start);
+        }
+        let mut offset = unconsumed.start;
         while offset < unconsumed.end {
             let own = self.own_range(cursor, offset..unconsumed.end);
             if own.is_empty() {
                 return None;
             }
-            offset = partition.expired.as_ref().map_or(own.start, |all| all.skip(own.start));
+            offset = self.next_unsettled(cursor, own.start);
             if offset == own.start {
                 return Some(offset);
             }
@@ -53,7 +56,6 @@ impl Planner<'_> {
         None
     }
 
-    /// Leaves a dead letter even if the queue keeps none, as `maxDeliveries` does.
     fn skip_blocking(
         &mut self,
         cursor: CursorRef,
@@ -62,37 +64,44 @@ impl Planner<'_> {
         discards_damaged: bool,
     ) -> Plan<UnblockOutcome> {
         let offset = request.offset;
-        let record = self.read_one(cursor.partition, offset)?;
-        self.finish_validation()?;
-        let is_discarded = record.is_none();
-        if is_discarded && !discards_damaged {
-            return Ok(UnblockOutcome::Damaged);
-        }
         let before = self.cache.cursor(cursor);
-        if let Some(record) = record {
+        let skipped = if self.cache.partition(cursor.partition).is_expired(offset) {
+            self.end_deferral(cursor, offset)?;
+            Skipped::Expired
+        } else if let Some(record) = self.read_one(cursor.partition, offset)? {
+            self.finish_validation()?;
             let failure = FailedMessage {
                 offset,
                 error: error.to_owned(),
                 retries: before.retries,
                 reason: DeadLetterReason::Rejected,
             };
+            // Even if the queue keeps no dead letters, as with `maxDeliveries`.
             self.dead_letter(cursor.partition, &request.group, failure, record);
-        }
+            Skipped::DeadLettered
+        } else if discards_damaged {
+            Skipped::Discarded
+        } else {
+            return Ok(UnblockOutcome::Damaged);
+        };
 
-        let mut state = settle::expire(&before, offset + 1, self.now_us);
-        state.settled_count -= self.count_reserved(cursor, before.committed..state.committed);
+        // An expired message does not supersede the older ones of a conflating group.
+        let keeps_older = skipped == Skipped::Expired && self.is_conflated(cursor);
+        let committed = if keeps_older { before.committed } else { offset + 1 };
+        let mut state = settle::expire(&before, committed, self.now_us);
+        state.settled_count -= self.count_reserved(cursor, before.committed..committed);
         // Otherwise the next message of the same delivery would be reported as stuck at once.
         state.acked_us = self.now_us;
         // A worker whose lease is not named may be finishing the rest of its batch, which would run
         // again if it could no longer ack it.
         let keeps_lease = before.is_leased(self.now_us) && before.lease_id != request.lease_id;
-        let still_leased = if keeps_lease { state.batch_end - state.committed } else { 0 };
+        let still_leased = if keeps_lease { before.batch_end - (offset + 1) } else { 0 };
         if still_leased > 0 {
             state.lease_id = before.lease_id;
             state.lease_until_us = before.lease_until_us;
         }
         self.move_cursor(cursor, state);
-        Ok(UnblockOutcome::Applied { still_leased, is_discarded })
+        Ok(UnblockOutcome::Applied { still_leased, skipped: Some(skipped) })
     }
 
     /// Keeps the counts of failures and deliveries, so the queue's limits still apply.
@@ -105,6 +114,6 @@ impl Planner<'_> {
             settle::release(&mut state);
         }
         self.move_cursor(cursor, state);
-        UnblockOutcome::Applied { still_leased: 0, is_discarded: false }
+        UnblockOutcome::Applied { still_leased: 0, skipped: None }
     }
 }

@@ -152,14 +152,15 @@ pub(super) fn duration(us: i64) -> Duration {
 impl Progress {
     pub(crate) fn of(group: &GroupStats, stall: Duration) -> Progress {
         let totals = &group.totals;
-        if totals.lag == 0 {
-            let state = if group.is_failing { GroupState::Failing } else { GroupState::Stable };
-            return Progress { state, no_progress: Duration::ZERO };
-        }
         let since = |time_us: i64| duration(totals.now_us - time_us);
         let unacked = totals.blocking.and_then(Blocking::unacked_us).map(since);
         if let Some(no_progress) = unacked.filter(|unacked| *unacked >= stall) {
             return Progress { state: GroupState::Stuck, no_progress };
+        }
+        // The lag omits a message that expired under its lease, which can still be stuck.
+        if totals.lag == 0 {
+            let state = if group.is_failing { GroupState::Failing } else { GroupState::Stable };
+            return Progress { state, no_progress: Duration::ZERO };
         }
         // Time during which the group had nothing to do, or did not exist, is not held against it.
         let waited = duration(totals.lag_us - group.delay_us);

@@ -2,6 +2,7 @@
 //! scheduled *checks* that look for more. The background *expiry scan* runs the due checks.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::{Buf, BufMut};
 use roaring::RoaringTreemap;
@@ -26,9 +27,11 @@ pub struct ExpiredOffsets {
     /// All groups have passed this offset at some time. An earlier message that had expired when a
     /// group was created or rewound gets no further dead letter.
     pub(crate) consumed_before: i64,
-    /// Pairs of an expired offset and a group id for which `onExpired` has yet to be applied: the
-    /// group's lease may still complete the message, or its dead letter did not fit in the batch.
+    /// Pairs of an expired offset and the id of a group for which that message has yet to end: the
+    /// group's lease may still complete it, or its dead letter did not fit in the batch.
     pub(crate) deferred: BTreeSet<(i64, i64)>,
+    /// The deferred offsets that were dropped or republished, which is done once for all groups.
+    pub(crate) disposed: BTreeSet<i64>,
 }
 
 impl ExpiredOffsets {
@@ -55,6 +58,30 @@ impl ExpiredOffsets {
         })
     }
 
+    /// The first offset at or after `offset` that has not expired, or is deferred for the group.
+    pub(crate) fn next_for(&self, group_id: i64, offset: i64) -> i64 {
+        let live = self.skip(offset);
+        self.deferred_for(group_id, offset..live).next().unwrap_or(live)
+    }
+
+    /// The offsets in `range` that are deferred for the group.
+    pub(crate) fn deferred_for(
+        &self,
+        group_id: i64,
+        range: Range<i64>,
+    ) -> impl Iterator<Item = i64> {
+        let pairs = self.deferred.range((range.start, 0)..(range.end.max(range.start), 0));
+        pairs.filter(move |pair| pair.1 == group_id).map(|pair| pair.0)
+    }
+
+    /// Records that a deferred message has ended for the group.
+    pub(crate) fn resolve(&mut self, offset: i64, group_id: i64) {
+        self.deferred.remove(&(offset, group_id));
+        if self.deferred.range((offset, 0)..(offset + 1, 0)).next().is_none() {
+            self.disposed.remove(&offset);
+        }
+    }
+
     /// Drops the holes that no longer matter, given the position of the slowest group.
     pub(crate) fn compact(&mut self, first_offset: i64, slowest: i64) {
         self.before = self.skip(first_offset);
@@ -62,12 +89,14 @@ impl ExpiredOffsets {
         self.holes.remove_range(..self.before.max(slowest) as u64);
     }
 
-    /// Encodes everything but `before`, which has its own column.
+    /// Encodes everything but `before`, which has its own column. A disposed offset is stored like
+    /// one that is deferred for [`NO_GROUP_ID`].
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         bytes.put_i64_le(self.consumed_before);
         self.holes.serialize_into(&mut bytes).expect("writing to memory");
-        for &(offset, group_id) in &self.deferred {
+        let disposed = self.disposed.iter().map(|&offset| (offset, NO_GROUP_ID));
+        for (offset, group_id) in self.deferred.iter().copied().chain(disposed) {
             bytes.put_i64_le(offset);
             bytes.put_i64_le(group_id);
         }
@@ -77,16 +106,14 @@ impl ExpiredOffsets {
     pub(crate) fn from_row(row: &Row) -> Result<Option<Box<ExpiredOffsets>>, DbError> {
         let before = row.try_get::<_, Option<i64>>("expired_before")?.unwrap_or(0);
         let decode = |mut bytes: &[u8]| {
-            Box::new(ExpiredOffsets {
-                before,
-                // A purge stores no bytes. Corrupt ones can only make a message expire twice.
-                consumed_before: bytes.try_get_i64_le().unwrap_or(0),
-                holes: RoaringTreemap::deserialize_from(&mut bytes).unwrap_or_default(),
-                deferred: std::iter::from_fn(|| {
-                    bytes.try_get_i64_le().ok().zip(bytes.try_get_i64_le().ok())
-                })
-                .collect(),
-            })
+            // A purge stores no bytes. Corrupt ones can only make a message expire twice.
+            let consumed_before = bytes.try_get_i64_le().unwrap_or(0);
+            let holes = RoaringTreemap::deserialize_from(&mut bytes).unwrap_or_default();
+            let (disposed, deferred): (BTreeSet<_>, _) =
+                std::iter::from_fn(|| bytes.try_get_i64_le().ok().zip(bytes.try_get_i64_le().ok()))
+                    .partition(|&(_, group_id)| group_id == NO_GROUP_ID);
+            let disposed = disposed.into_iter().map(|(offset, _)| offset).collect();
+            Box::new(ExpiredOffsets { before, holes, consumed_before, deferred, disposed })
         };
         Ok(row.try_get::<_, Option<&[u8]>>("expired")?.map(decode))
     }

@@ -54,7 +54,7 @@ pub(crate) use timer::{DecompressError, Schedule, TimerAction, TimerOp, TimerRes
 pub use ttl::DeadLetterReason;
 pub(crate) use ttl::{ExpiredCounts, ExpiryCutoff, Lifetime, OnExpired, QueueTtl};
 pub(crate) use unblock::Remedy;
-pub use unblock::{Unblock, UnblockOutcome};
+pub use unblock::{Skipped, Unblock, UnblockOutcome};
 
 /// A stream query's default consumer group is this prefix followed by the query name.
 pub(crate) const STREAM_GROUP_PREFIX: &str = "streams.";

@@ -19,7 +19,7 @@ pub struct Unblock {
 #[derive(Debug)]
 pub(crate) enum Remedy {
     /// Moves the message to the dead letters, with this error. A damaged message cannot be copied
-    /// there, so it is passed only with `discards_damaged`.
+    /// there, so it is passed only with `discards_damaged`. See also [`Skipped::Expired`].
     Skip { error: String, discards_damaged: bool },
     /// Ends the retry delay.
     Retry,
@@ -31,8 +31,8 @@ pub enum UnblockOutcome {
     /// `still_leased` counts the later messages of the partition that remain under a lease.
     Applied {
         still_leased: i64,
-        /// A damaged message was skipped without a dead letter.
-        is_discarded: bool,
+        /// `None` after a retry.
+        skipped: Option<Skipped>,
     },
     /// The queue, the group or the partition does not exist.
     NotFound,
@@ -41,4 +41,14 @@ pub enum UnblockOutcome {
     Leased,
     /// The stored message cannot be read, so it cannot be copied.
     Damaged,
+}
+
+/// How a skipped message has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Skipped {
+    DeadLettered,
+    /// It had expired under its lease, so the queue's `onExpired` applied.
+    Expired,
+    /// It was damaged, and has no dead letter.
+    Discarded,
 }

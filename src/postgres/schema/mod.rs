@@ -26,6 +26,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/before_change.sql"),
     include_str!("functions/before_queue_row.sql"),
     include_str!("functions/begin_term.sql"),
+    include_str!("functions/blocking_offset.sql"),
     include_str!("functions/check_term.sql"),
     include_str!("functions/confirm_term.sql"),
     include_str!("functions/count_live.sql"),
@@ -92,6 +93,7 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.7.0", sql: include_str!("migrations/stored_time.sql") },
     Migration { oldest_release: "0.8.0", sql: include_str!("migrations/reservations.sql") },
     Migration { oldest_release: "0.8.0", sql: include_str!("migrations/purged_before.sql") },
+    Migration { oldest_release: "0.9.0", sql: include_str!("migrations/blocking_offset.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

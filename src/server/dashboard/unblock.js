@@ -33,7 +33,8 @@ export function Skip({ queueName, name, blocking }) {
       error: lastError,
       discardDamaged: isDamaged,
     });
-    const { discarded } = /** @type {{discarded: boolean}} */ (response);
+    const { discarded, expired } = /** @type {{discarded: boolean, expired: boolean}} */ (response);
+    if (expired) return { toast: "The message had expired, and was handled like the queue's other expired messages." };
     return { toast: discarded ? "The damaged message was discarded." : "The message is now a dead letter." };
   }
   const effect = isDamaged

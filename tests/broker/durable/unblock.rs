@@ -102,6 +102,48 @@ fn skip_ends_the_named_lease() {
     assert_eq!(dead_letters(&tenant), ["hangs"]);
 }
 
+fn wait_for_lag(tenant: &Tenant, lag: u64) {
+    eventually_within(WAIT_TIMEOUT, "jobs have expired", || tenant.get(GROUP)["totalLag"] == lag);
+}
+
+/// Checks that both statements name `job`, which has expired, and skips it with its lease.
+fn skip_expired(tenant: &Tenant, job: &Value) {
+    assert_eq!(tenant.get(GROUP)["blocking"]["data"], job["data"]);
+    let body = with(blocker(tenant), json!({"leaseId": job["leaseId"]}));
+    assert_eq!(send(tenant, "skip", &body).expect(200)["expired"], true);
+}
+
+#[test]
+fn skip_of_a_job_that_overflowed_under_its_lease_spares_the_next() {
+    for completed in 0..2 {
+        let tenant = Tenant::new();
+        tenant.configure(json!({"maxSize": 3, "overflow": "dropOldest"}));
+        push_to(&tenant, "p", &["done", "hangs", "b"][1 - completed..]);
+        let messages = pop(&tenant, "p", 3);
+        assert!(completed == 0 || ack(&tenant, &messages[0], "completed"));
+        push_to(&tenant, "p", &["c", "d"]);
+        wait_for_lag(&tenant, 3);
+        skip_expired(&tenant, &messages[completed]);
+        assert_eq!(dead_letters(&tenant), ["hangs"]);
+        assert_eq!(column(&pop(&tenant, "p", 9), "data"), ["b", "c", "d"]);
+    }
+}
+
+#[test]
+fn group_whose_whole_batch_expired_is_stuck_until_a_skip() {
+    let fixture = start(&[("QUEEN_STALL_MS", "1000")]);
+    let tenant = Tenant::on(&fixture.broker);
+    push_to(&tenant, "p", &["a", "b", "c"]);
+    assert!(ack(&tenant, &pop(&tenant, "p", 3)[0], "retry"));
+    let messages = pop(&tenant, "p", 3);
+    tenant.configure(json!({"ttlMs": 1}));
+    wait_for_lag(&tenant, 0);
+    eventually_within(WAIT_TIMEOUT, "the group is stuck", || tenant.get(GROUP)["state"] == "Stuck");
+    skip_expired(&tenant, &messages[0]);
+    eventually_within(WAIT_TIMEOUT, "all are dead letters", || dead_letters(&tenant).len() == 3);
+    assert_eq!(tenant.get(GROUP)["blocking"], Value::Null);
+}
+
 #[test]
 fn dead_letter_of_one_group_is_deleted_alone() {
     let tenant = Tenant::new();

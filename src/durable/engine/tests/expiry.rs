@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::endings::skip;
 use super::*;
 use crate::storage::Store;
 
@@ -82,6 +83,13 @@ fn run_instruction(
         "ack" => assert_eq!(engine.ack(leased.last().unwrap().ack()).error, None),
         "fail" => nack(engine, &leased[0], AckStatus::Failed),
         "reject" => nack(engine, &leased[0], AckStatus::DeadLetter),
+        "complete" => assert_eq!(engine.ack(leased.remove(0).ack()).error, None),
+        // `skip` ends the lease, and `pass` leaves the rest of it.
+        "skip" | "pass" => {
+            let message = leased.remove(0);
+            let lease_id = message.lease_id.filter(|_| verb == "skip");
+            engine.unblock("g", &message, lease_id, skip());
+        }
         "dlq" => {
             let rows = engine.store.dead_letters.values().map(|row| {
                 format!("{}@{}:{}", row.transaction_id, row.group, row.reason.name())
@@ -209,6 +217,20 @@ fn lease_defers_expiry_for_its_group() {
         "push a:600, pop = a, fail, pop = a",
         "push a:300 b c:300, pop = a b c, wait 300, restart, jump 700, pop = b, dlq = a@g c@g",
         "other =, ttl 300, push a, pop = a, wait 300, dlq = a@h, other =, wait 700, dlq = a@h a@g",
+    ]);
+}
+
+#[test]
+fn skip_ends_a_message_that_expired_under_its_lease() {
+    run(&[
+        "push a:300 b c, pop = a b c, wait 400, skip, dlq = a@g, pop = b c",
+        "push a:300 b c, pop = a b c, wait 400, restart, pass, dlq = a@g, ack, pop =",
+        "push a b:300 c, pop = a b c, complete, wait 400, skip, dlq = b@g, pop = c",
+        "ttl 300, push a b c, pop = a b c, wait 400, skip, wait 100, dlq = a@g b@g c@g",
+        "keep 3, push a b c, pop = a b c, push d, skip, dlq = a@g, pop = b c d",
+        "push a b:100 c, wait 200, pop = a c, complete, skip, dlq = b c@g:rejected",
+        "forward, push a:300 b, pop = a b, wait 400, skip, target = a, dlq =, pop = b",
+        "forward, other =, push a:300 b, pop = a b, wait 400, target = a, skip, target =, dlq =",
     ]);
 }
 

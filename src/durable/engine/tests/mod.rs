@@ -5,6 +5,7 @@ mod bounded_work;
 mod dedup;
 mod delivery;
 mod discovery;
+mod endings;
 mod expiry;
 mod failures;
 mod leases;

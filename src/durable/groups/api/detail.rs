@@ -22,7 +22,7 @@ struct GroupDetail<'a> {
     #[serde(flatten)]
     summary: GroupSummary<'a>,
     /// The message that has awaited an ack the longest, or else the oldest pending one. `null` if
-    /// the group has no lag.
+    /// the group has neither.
     blocking: Option<BlockingMessage>,
 }
 
@@ -96,23 +96,17 @@ pub fn detail(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     }))
 }
 
-/// Returns `None` if the group has no lag, or retention has just removed the message.
+/// Returns `None` if there is no such message, or retention has just removed it.
 fn load_blocking(
     context: &mut QueryContext<'_>,
     stats: &GroupStats,
 ) -> QueryResult<Option<BlockingMessage>> {
     let group = &stats.totals;
-    let blocking = group.blocking.filter(|_| group.lag > 0);
-    let Some(Blocking { partition_id, mut offset, attempts, .. }) = blocking else {
+    // The lag omits a message that expired under its lease.
+    let blocking = group.blocking.filter(|blocking| group.lag > 0 || blocking.attempts > 0);
+    let Some(Blocking { partition_id, offset, attempts, .. }) = blocking else {
         return Ok(None);
     };
-    // A conflating group was given only the last message of its lease.
-    if stats.conflation {
-        let sql = include_str!("../sql/last_delivered.sql");
-        if let Some(row) = context.query(sql, &[&group.group_id, &partition_id])?.pop() {
-            offset = offset.max(row.try_get::<_, i64>("message_offset")?);
-        }
-    }
     let sql = include_str!("../sql/blocking.sql");
     let Some(row) = context.query(sql, &[&group.group_id, &partition_id, &offset])?.pop() else {
         return Ok(None);

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::query::api::error_response;
 use crate::queue::api::validate;
-use crate::types::{Command, Remedy, Unblock, UnblockOutcome};
+use crate::types::{Command, Remedy, Skipped, Unblock, UnblockOutcome};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
 
@@ -84,12 +84,19 @@ struct UnblockResponse {
     still_leased: i64,
     /// The message was damaged, and has no dead letter.
     discarded: bool,
+    /// The message had expired under its lease, so the queue's `onExpired` applied.
+    expired: bool,
 }
 
 pub(crate) fn response(outcome: UnblockOutcome) -> JsonResponse {
     let (status, code, text) = match outcome {
-        UnblockOutcome::Applied { still_leased, is_discarded: discarded } => {
-            return JsonResponse::ok(&UnblockResponse { success: true, still_leased, discarded });
+        UnblockOutcome::Applied { still_leased, skipped } => {
+            return JsonResponse::ok(&UnblockResponse {
+                success: true,
+                still_leased,
+                discarded: skipped == Some(Skipped::Discarded),
+                expired: skipped == Some(Skipped::Expired),
+            });
         }
         UnblockOutcome::NotFound => (
             404,

@@ -1,6 +1,6 @@
 -- Lists the partitions in which group $2 of tenant $1 has yet to settle a delivered message of queue
 -- $3. At most $5 are returned, in the order of `blocking` in stats/sql/group_stats.sql, which also
--- defines `is_running` and `is_untried`. A conflating group was given only the last message of its lease.
+-- defines `is_running` and `is_untried`.
 -- If $4 names a partition, returns its first pending message, because an unreadable one is never delivered.
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
@@ -12,11 +12,10 @@ WITH clock AS MATERIALIZED (
 )
 SELECT part.name AS partition, part.id AS partition_id, cur.last_error,
        coalesce(cur.attempts, 0) AS attempts, coalesce(cur.retries, 0) AS retries,
-       CASE WHEN grp.conflation AND cur.batch_end > backlog.pending_from THEN cur.batch_end - 1
-            ELSE backlog.pending_from END AS message_offset,
+       blocking.message_offset,
        CASE WHEN cur.is_leased THEN cur.lease_id END AS lease_id,
        coalesce(clock.now_us - cur.since_us, 0) AS unacked_us,
-       (cur.batch_end > backlog.pending_from AND cur.delivered_us > 0 AND NOT cur.is_untried) IS NOT TRUE AS is_pending,
+       (cur.batch_end > cur.committed AND cur.delivered_us > 0 AND NOT cur.is_untried) IS NOT TRUE AS is_pending,
        (cur.is_leased AND cur.attempts <= 1
          AND cur.since_us + cur.lease_s * 1000000::bigint > clock.now_us) IS TRUE AS is_running
 FROM grp CROSS JOIN clock
@@ -51,7 +50,9 @@ CROSS JOIN LATERAL queen.backlog(
   part.id, $2::text, queen.pending_from(cur.committed, oldest.first_offset, part.expired_before, newest.next_offset),
   newest.next_offset, part.positions, part.holes, grp.has_reservations
 ) AS backlog
-WHERE CASE WHEN $4::text IS NULL THEN cur.batch_end > backlog.pending_from AND NOT cur.is_untried
-           ELSE newest.next_offset > backlog.pending_from END
+CROSS JOIN LATERAL (
+  SELECT queen.blocking_offset(cur.committed, cur.batch_end, grp.conflation, backlog.pending_from) AS message_offset
+) AS blocking
+WHERE blocking.message_offset < newest.next_offset AND ($4::text IS NOT NULL OR NOT cur.is_untried)
 ORDER BY is_running, cur.since_us, part.id
 LIMIT $5::bigint

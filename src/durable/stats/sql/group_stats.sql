@@ -105,7 +105,7 @@ WITH clock AS MATERIALIZED (
          cursors.is_untried, cursors.partition_id IS NOT NULL AS is_stored, coalesce(cursors.is_leased, false) AS is_leased,
          cursors.is_leased AND cursors.attempts <= 1
            AND greatest(cursors.delivered_us, cursors.acked_us) + cursors.lease_s * 1000000::bigint > clock.now_us AS is_running,
-         backlog.*
+         queen.blocking_offset(cursors.committed, cursors.batch_end, page.conflation, backlog.pending_from), backlog.*
   FROM extents CROSS JOIN clock
   JOIN page ON page.queue = extents.queue
   LEFT JOIN cursors ON cursors.group_id = page.id AND cursors.partition_id = extents.id
@@ -125,12 +125,12 @@ WITH clock AS MATERIALIZED (
                   FILTER (WHERE positions.next_offset > positions.pending_from), 0)::bigint AS lag_us,
          max(positions.delivered_us) AS delivered_us, max(positions.acked_us) AS acked_us,
          min(greatest(positions.delivered_us, positions.acked_us)) FILTER (WHERE positions.is_running) AS running_us,
-         min(CASE WHEN positions.batch_end > positions.pending_from AND positions.delivered_us > 0 AND NOT positions.is_untried
+         min(CASE WHEN positions.batch_end > positions.committed AND positions.delivered_us > 0 AND NOT positions.is_untried
              THEN ARRAY[positions.is_running::integer, greatest(positions.delivered_us, positions.acked_us), positions.id,
-                        positions.pending_from, greatest(positions.attempts, 1)]
+                        positions.blocking_offset, greatest(positions.attempts, 1)]
              ELSE ARRAY[2, coalesce(first_pending.created_us, positions.newest_us), positions.id,
-                        positions.pending_from, 0]
-             END) FILTER (WHERE positions.next_offset > positions.pending_from) AS blocking
+                        positions.blocking_offset, 0]
+             END) FILTER (WHERE positions.next_offset > positions.blocking_offset) AS blocking
   FROM positions CROSS JOIN clock
   LEFT JOIN LATERAL (
     SELECT segment.created_us FROM queen.durable_segment AS segment

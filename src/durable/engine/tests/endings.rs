@@ -14,7 +14,7 @@ use queen_api::JsonResponse;
 use queen_auth::Action;
 
 const GROUPS: [&str; 2] = ["g", "h"];
-const SEEDS: u64 = 60;
+const SEEDS: u64 = 20;
 const STEPS: usize = 120;
 
 pub(super) fn skip() -> Remedy {

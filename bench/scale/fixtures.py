@@ -66,7 +66,7 @@ def consume(api: Api, job: Job) -> list[str]:
 
 def completed_count(api: Api, job: Job) -> int:
     def read() -> int:
-        return int(api.get(f"resources/queues/{job.name}?limit=1")["totals"]["completed"])
+        return int(api.get(f"resources/queues/{job.name}?limit=1")["totals"]["settled"])
 
     return poll(read, lambda count: count == len(job.items))
 

@@ -1,5 +1,6 @@
 //! Loads the per-queue aggregates that most statistics routes are built from.
 
+use std::ops::AddAssign;
 use std::sync::Arc;
 
 use schemars::JsonSchema;
@@ -29,13 +30,24 @@ pub(super) struct MessageCounts {
     pub(super) pending: i64,
     /// Under a live lease. If several groups lease from a partition, the largest lease counts.
     pub(super) processing: i64,
-    /// Consumed by every group but still stored.
-    pub(super) completed: i64,
+    /// Still stored, but no longer pending: completed, failed for good, expired or skipped.
+    pub(super) settled: i64,
+    /// Always null, because outcomes are not stored. See `settled`.
+    completed: Unknown,
     /// Discarded by a purge, whether consumed or not, but still stored.
     pub(super) purged: i64,
     pub(super) dead_letter: i64,
     /// Next to be delivered to a group, after at least one failure.
     pub(super) failed: i64,
+}
+
+/// A count whose key the protocol requires, but which the broker does not have. It is encoded as null.
+#[derive(Clone, Copy, Default, Serialize, JsonSchema)]
+#[schemars(inline)]
+struct Unknown;
+
+impl AddAssign for Unknown {
+    fn add_assign(&mut self, _: Unknown) {}
 }
 
 impl MessageCounts {
@@ -45,7 +57,8 @@ impl MessageCounts {
             pending: totals.pending.sum,
             processing: totals.processing,
             // A sample reads a group's lag after the totals, so it can include newer messages.
-            completed: (totals.stored - totals.pending.sum - totals.purged).max(0),
+            settled: (totals.stored - totals.pending.sum - totals.purged).max(0),
+            completed: Unknown,
             purged: totals.purged,
             dead_letter,
             failed: totals.failed,
@@ -60,7 +73,8 @@ impl MessageCounts {
             total,
             pending,
             processing: row.try_get("processing")?,
-            completed: total - pending - purged,
+            settled: total - pending - purged,
+            completed: Unknown,
             purged,
             dead_letter: row.try_get("dead_letters")?,
             failed: row.try_get("failed")?,

@@ -59,31 +59,31 @@ fn detail_path(message: &Value) -> String {
     format!("messages/{partition}/{id}")
 }
 
-/// Waits for the total, pending, completed and purged messages of a queue with one partition.
+/// Waits for the total, pending, settled and purged messages of a queue with one partition.
 #[track_caller]
 fn expect_counts(queue: &Queue, expected: [u64; 4]) {
     eventually(&format!("the counts are {expected:?}"), || {
         let detail = queue.get(&format!("resources/queues/{}", queue.name)).expect(200);
         let listing = queue.get(&format!("resources/queues?prefix={}", queue.name)).expect(200);
         [&detail["totals"], &detail["partitions"][0]["stats"], &listing["queues"][0]["messages"]]
-            .map(|it| ["total", "pending", "completed", "purged"].map(|state| it[state].as_u64()))
+            .map(|it| ["total", "pending", "settled", "purged"].map(|state| it[state].as_u64()))
             == [expected.map(Some); 3]
     });
 }
 
 #[test]
-fn purged_messages_are_neither_listed_nor_completed() {
+fn purged_messages_are_neither_listed_nor_settled() {
     let queue = Queue::configured(json!({}));
     queue.push("a", &[0]);
     queue.dead_letter_all("g");
     queue.push("a", &[1]);
     assert_eq!(queue.ack_all("g"), 1);
     queue.push("a", &[2, 3]);
-    assert_eq!(statuses(&queue), ["pending", "pending", "completed", "dead_letter"]);
+    assert_eq!(statuses(&queue), ["pending", "pending", "settled", "dead_letter"]);
     let before = listed(&queue, "");
     assert_eq!(purge(&queue), 2);
 
-    for filter in ["", "status=completed", "status=expired", "to=2999-01-01T00:00:00Z"] {
+    for filter in ["", "status=settled", "status=expired", "to=2999-01-01T00:00:00Z"] {
         assert_eq!(listed(&queue, filter), [Value::Null; 0], "{filter}");
     }
     for message in &before[..3] {
@@ -100,7 +100,7 @@ fn purged_messages_are_neither_listed_nor_completed() {
     assert_eq!(statuses(&queue), ["pending", "pending"]);
     expect_counts(&queue, [6, 2, 0, 4]);
     assert_eq!([queue.ack_all("g"), queue.ack_all("new")], [2, 2]);
-    assert_eq!(statuses(&queue), ["completed", "completed"]);
+    assert_eq!(statuses(&queue), ["settled", "settled"]);
     expect_counts(&queue, [6, 0, 2, 4]);
 
     assert_eq!(purge(&queue), 0);

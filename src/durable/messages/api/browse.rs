@@ -3,7 +3,7 @@
 //!
 //! Messages have no stored status. It is derived from the cursors of the queue's consumer groups,
 //! the partition's expired offsets and the dead-letter table. A cursor does not record why it
-//! passed a message, so an expired message that a group has skipped counts as completed for it.
+//! passed a message, so it is only called settled, whether it succeeded, failed or was skipped.
 //! A purge moves every cursor, so these routes treat the messages before it as deleted.
 
 use std::collections::btree_map::Entry;
@@ -196,7 +196,7 @@ struct Params {
     /// An alias of `namespace`.
     ns: Param,
     task: Param,
-    /// `pending`, `processing`, `completed`, `expired` or `dead_letter`.
+    /// `pending`, `processing`, `settled`, `expired` or `dead_letter`.
     status: Param,
     /// The earliest time, in ISO 8601. Defaults to an hour ago.
     from: Param,
@@ -437,7 +437,7 @@ impl PartitionInfo {
         } else if groups.iter().any(|group| group.status == MessageStatus::Processing) {
             MessageStatus::Processing
         } else if is_consumed(groups) {
-            MessageStatus::Completed
+            MessageStatus::Settled
         } else if self.expired.contains(offset) {
             MessageStatus::Expired
         } else {
@@ -526,7 +526,7 @@ impl GroupCursor {
             name: &self.group,
             consumed,
             status: match (consumed, is_leased) {
-                (true, _) => MessageStatus::Completed,
+                (true, _) => MessageStatus::Settled,
                 (false, true) => MessageStatus::Processing,
                 (false, false) if is_expired => MessageStatus::Expired,
                 (false, false) => MessageStatus::Pending,
@@ -542,12 +542,14 @@ fn is_consumed(groups: &[GroupProgress<'_>]) -> bool {
     !groups.is_empty() && groups.iter().all(|group| group.consumed)
 }
 
+/// `settled` means that the groups have passed the message. It may have succeeded, failed, expired or
+/// been skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum MessageStatus {
     Pending,
     Processing,
-    Completed,
+    Settled,
     Expired,
     DeadLetter,
 }
@@ -558,11 +560,15 @@ impl MessageStatus {
             None | Some("all") => Ok(None),
             Some("pending") => Ok(Some(Self::Pending)),
             Some("processing") => Ok(Some(Self::Processing)),
-            Some("completed") => Ok(Some(Self::Completed)),
+            Some("settled") => Ok(Some(Self::Settled)),
+            Some("completed") => Err(ApiError::bad_request(
+                "the broker does not store whether a message succeeded; use status=settled for \
+                 those that every group has passed",
+            )),
             Some("expired") => Ok(Some(Self::Expired)),
             Some("dead_letter" | "dlq" | "failed") => Ok(Some(Self::DeadLetter)),
             Some(_) => Err(ApiError::bad_request(
-                "status must be pending, processing, completed, expired or dead_letter",
+                "status must be pending, processing, settled, expired or dead_letter",
             )),
         }
     }
@@ -743,10 +749,10 @@ mod tests {
         let leased = &cursor(2, NOW_US + 1);
         let expired = &cursor(2, NOW_US);
         assert_eq!(status(&[], 0), MessageStatus::Pending);
-        assert_eq!(status(&[done], 4), MessageStatus::Completed);
+        assert_eq!(status(&[done], 4), MessageStatus::Settled);
         assert_eq!(status(&[done], 5), MessageStatus::Pending);
         assert_eq!(status(&[done, leased], 4), MessageStatus::Processing);
-        assert_eq!(status(&[done, leased], 1), MessageStatus::Completed);
+        assert_eq!(status(&[done, leased], 1), MessageStatus::Settled);
         assert_eq!(status(&[leased], 5), MessageStatus::Pending);
         assert_eq!(status(&[done, expired], 4), MessageStatus::Pending);
         assert_eq!(partition(&[]).status(0, &[], true), MessageStatus::DeadLetter);

@@ -26,7 +26,7 @@ fn message_detail_tracks_status() {
 
     queue.ack("g", &leased, "completed");
     let settled = queue.get(&path).expect(200);
-    assert_eq!((&settled["status"], &settled["consumed"]), (&json!("completed"), &json!(true)));
+    assert_eq!((&settled["status"], &settled["consumed"]), (&json!("settled"), &json!(true)));
     assert_eq!(settled["consumerGroups"][0]["leaseExpiresAt"], Value::Null);
     let leased = queue.pop("g", "batch=1");
     queue.ack("g", &leased, "dlq");
@@ -83,12 +83,46 @@ fn messages_are_sorted_and_filtered() {
     assert_eq!(numbers(&list("&to=2100-01-01&from=2000-01-01")), [3, 2, 1]);
     queue.ack_all("g");
     queue.push("a", &[4]);
-    assert_eq!(numbers(&list("&status=completed")), [3, 2, 1]);
+    assert_eq!(numbers(&list("&status=settled")), [3, 2, 1]);
     let pending = list("&status=pending");
     assert_eq!((numbers(&pending), &pending["mode"]["type"]), (vec![4], &json!("bus")));
     assert_eq!(pending["messages"][0]["busStatus"], json!({"consumedBy": 0, "totalGroups": 1}));
     queue.dead_letter_all("g");
     assert_eq!(numbers(&list("&status=dead_letter")), [4]);
+}
+
+#[test]
+fn message_that_did_not_succeed_is_never_called_completed() {
+    let options = json!({
+        "onExpired": "drop", "retryLimit": 0, "deadLetterQueue": false, "dlqAfterMaxRetries": false,
+    });
+    let queue = Queue::configured(options);
+    let group = "__QUEUE_MODE__";
+    queue.push("a", &[0]);
+    queue.ack(group, &queue.pop(group, "batch=1"), "failed");
+    let item = json!({"queue": queue.name, "partition": "a", "payload": 1, "ttlMs": 1});
+    queue.post("push", &json!({"items": [item]})).expect(201);
+    queue.push("a", &[2]);
+    queue.post(&format!("{}/seek", queue.group_path(group)), &json!({"offset": 3})).expect(200);
+
+    let path = format!("messages?queue={}", queue.name);
+    queue.get(&format!("{path}&status=completed")).assert_error(400, "bad_request");
+    let listing = queue.get(&format!("{path}&status=settled")).expect(200);
+    assert_eq!(listing["total"], 3);
+    for message in listing["messages"].as_array().unwrap() {
+        let detail = queue.get(&format!("messages/{}", address(message))).expect(200);
+        let of_group = &detail["consumerGroups"][0]["status"];
+        let statuses = [&message["status"], &message["queueStatus"], &detail["status"], of_group];
+        assert_eq!(statuses, ["settled"; 4]);
+    }
+    crate::support::eventually("all are counted as settled", || {
+        let detail = queue.get(&format!("resources/queues/{}", queue.name)).expect(200);
+        [&detail["totals"], &detail["partitions"][0]["stats"]]
+            .iter()
+            .all(|counts| counts["settled"] == 3 && counts.get("completed") == Some(&Value::Null))
+    });
+    let overview = queue.get("resources/overview").expect(200);
+    assert_eq!(overview["messages"].get("completed"), Some(&Value::Null));
 }
 
 /// Follows `nextOffset`, and returns the transaction ids on each page.

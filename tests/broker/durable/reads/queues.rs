@@ -28,8 +28,8 @@ fn queue_detail_counts_messages_by_state() {
     assert_eq!(fresh["options"]["leaseTime"], 60);
     assert_eq!(fresh["segments"]["messages"], 4);
     assert!(fresh["retainedBytes"].as_i64() > Some(0), "{fresh}");
-    let unconsumed = json!({"total": 4, "pending": 4, "processing": 0, "completed": 0,
-        "purged": 0, "deadLetter": 0, "failed": 0});
+    let unconsumed = json!({"total": 4, "pending": 4, "processing": 0, "settled": 0,
+        "completed": null, "purged": 0, "deadLetter": 0, "failed": 0});
     assert_eq!(fresh["totals"], unconsumed);
     let a = find(&fresh["partitions"], "name", "a");
     assert_eq!(a["stats"]["total"], 3);
@@ -47,7 +47,7 @@ fn queue_detail_counts_messages_by_state() {
     queue.ack("slow", &leased, "completed");
     let settled = queue.get(&queue_path(&queue)).expect(200);
     assert_eq!(settled["totals"]["pending"], 3);
-    assert_eq!(settled["totals"]["completed"], 1);
+    assert_eq!(settled["totals"]["settled"], 1);
     queue.ack("slow", &queue.pop("slow", "batch=1"), "dlq");
     let dead_lettered = queue.get(&queue_path(&queue)).expect(200);
     assert_eq!(dead_lettered["totals"]["deadLetter"], 1);

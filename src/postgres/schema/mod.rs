@@ -30,6 +30,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/check_term.sql"),
     include_str!("functions/confirm_term.sql"),
     include_str!("functions/count_live.sql"),
+    include_str!("functions/count_reserved.sql"),
     include_str!("functions/deletion_cost.sql"),
     include_str!("functions/durable_offset_at.sql"),
     include_str!("functions/find_idle_partitions.sql"),
@@ -94,6 +95,7 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.8.0", sql: include_str!("migrations/reservations.sql") },
     Migration { oldest_release: "0.8.0", sql: include_str!("migrations/purged_before.sql") },
     Migration { oldest_release: "0.9.0", sql: include_str!("migrations/blocking_offset.sql") },
+    Migration { oldest_release: "0.9.0", sql: include_str!("migrations/reservation_totals.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

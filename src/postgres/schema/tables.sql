@@ -322,14 +322,25 @@ CREATE TABLE queen.durable_reservation (
   end_offset bigint NOT NULL CHECK (end_offset > start_offset),
   group_name text COLLATE "C" NOT NULL,
   queue_id bigint NOT NULL,
+  partition_total bigint NOT NULL,
+  group_total bigint NOT NULL,
   PRIMARY KEY (partition_id, end_offset)
 );
 
 CREATE INDEX durable_reservation_queue ON queen.durable_reservation (queue_id);
 
+-- For queen.skip_reserved. They are partial, so that no plan uses them in place of the primary key.
+CREATE INDEX durable_reservation_group ON queen.durable_reservation (partition_id, group_name, end_offset)
+WHERE group_total > 0;
+CREATE INDEX durable_reservation_run ON queen.durable_reservation (partition_id, (end_offset - partition_total), end_offset)
+WHERE partition_total > 0;
+
 COMMENT ON TABLE queen.durable_reservation IS
   'Ranges of replayed dead letters that only one group receives. Deleted with their segments.';
 COMMENT ON COLUMN queen.durable_reservation.end_offset IS 'Exclusive. Ranges do not overlap.';
+COMMENT ON COLUMN queen.durable_reservation.partition_total IS
+  'Running total of the reserved messages of the partition, up to end_offset. Only differences are meaningful.';
+COMMENT ON COLUMN queen.durable_reservation.group_total IS 'Like partition_total, for the messages of this group.';
 
 CREATE TABLE queen.durable_group (
   id bigint PRIMARY KEY,

@@ -10,6 +10,7 @@ mod many_queues;
 mod paging;
 mod partitions;
 mod queries;
+mod reservations;
 mod sessions;
 mod state;
 mod total;

@@ -6,6 +6,11 @@ FROM unnest($1::bigint[], $2::bigint[], $3::bigint[]) AS requested (id, first_of
 CROSS JOIN LATERAL (
   SELECT * FROM queen.durable_reservation
   WHERE partition_id = requested.id AND end_offset > requested.first_offset AND start_offset <= requested.last_offset
+    -- The index has only end_offset, so without this bound the scan would read all later ranges.
+    AND end_offset <= coalesce((
+      SELECT end_offset FROM queen.durable_reservation
+      WHERE partition_id = requested.id AND end_offset > requested.last_offset ORDER BY end_offset LIMIT 1
+    ), requested.last_offset)
   OFFSET 0
 ) AS reserved
 ORDER BY reserved.end_offset

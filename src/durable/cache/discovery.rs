@@ -35,7 +35,8 @@ pub(crate) struct Discovery {
     pub(crate) is_loaded: bool,
     /// `None` until the group first pops with this namespace and task.
     pub(crate) row: Option<DiscoveryRow>,
-    /// Whether the stored row has the names that the selector permits.
+    /// Whether the stored row has the names that the selector permits. From then on, the group is
+    /// registered on a matching queue when that is created or relabelled.
     pub(crate) is_recorded: bool,
     /// Matching queues on which the group may still have to register.
     pub(crate) unvisited: VecDeque<Arc<str>>,
@@ -85,7 +86,7 @@ impl Discovery {
         let is_due = self.is_first_scan
             || self.ready.len() < DISCOVERY_PAGE_QUEUES
             || (self.turns == DISCOVERY_PAGE_QUEUES && self.ready.len() <= READY_QUEUES_MAX);
-        if !is_due || !self.unvisited.is_empty() {
+        if !is_due || (self.is_loaded && !self.unvisited.is_empty()) {
             return None;
         }
         if self.scan_after.is_none() && std::mem::take(&mut self.needs_scan) {
@@ -209,8 +210,13 @@ impl Cache {
     /// Notifies the discoveries that match a queue that was created or configured.
     pub(crate) fn announce_queue(&mut self, key: QueueKey) {
         let name = self.queue(key).name.clone();
-        for discovery in self.matching_discoveries(key) {
-            self.notify_discovery(discovery, &name);
+        for discovery_key in self.matching_discoveries(key) {
+            let discovery = self.discovery(discovery_key);
+            // The first page may have been read already, and no stored row has registered the group.
+            if !discovery.is_recorded && discovery.selector.permits(&name) {
+                discovery.unvisited.push_back(name.clone());
+            }
+            self.notify_discovery(discovery_key, &name);
         }
     }
 

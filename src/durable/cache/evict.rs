@@ -10,6 +10,7 @@ impl Cache {
     pub(super) fn remove_queue(&mut self, key: QueueKey) -> CachedQueue {
         self.usage.remove(CacheEntry::Queue(key));
         let queue = self.queues.remove(&key).expect("the queue is cached");
+        self.matching_groups.remove(queue.tenant, key);
         for (&(group_id, id), &time_us) in &queue.ready_at_us {
             let partition = PartitionRef { queue: key, id };
             self.deadlines.remove(&(time_us, partition.cursor(group_id)));

@@ -69,6 +69,7 @@ impl Cache {
         match queue.map(Into::into) {
             Some(name) => self.invalidate_queue(QueueName { tenant, name }, change),
             None => {
+                self.invalidate_matching_groups(tenant, |_| true);
                 let query = group.strip_prefix(STREAM_GROUP_PREFIX);
                 self.invalidate_queues(tenant, change, |queue| {
                     queue.group_ids.contains_key(group)

@@ -19,9 +19,9 @@ use uuid::Uuid;
 use super::{Cache, CacheEntry, CachedLease, CachedQueue, DiscoveryKey, PartitionRef, QueueKey};
 use crate::storage::{
     BacklogPage, BacklogScan, CheckScan, CheckSubject, CursorRead, CursorState, DiscoveryLoad,
-    DuePage, HashRow, LeaseLookup, LeasedCursor, OffsetRange, PartitionLookup, PartitionRow,
-    QueueLoad, QueueName, QueuePosition, READ_OFFSETS_MAX, SegmentLoad, SegmentRead, Selector,
-    StateKey, StateRow, Store,
+    DuePage, HashRow, LeaseLookup, LeasedCursor, MatchingGroup, OffsetRange, PartitionLookup,
+    PartitionRow, QueueLabels, QueueLoad, QueueName, QueuePosition, READ_OFFSETS_MAX, SegmentLoad,
+    SegmentRead, Selector, StateKey, StateRow, Store,
 };
 use queen_postgres::DbError;
 use queen_types::TenantId;
@@ -49,6 +49,8 @@ pub(crate) enum Load {
     Checks(QueueKey, CheckScan),
     /// The page of the queues that match a namespace or task that follows a position.
     Discovery(DiscoveryKey, Selector, QueuePosition),
+    /// The groups to register on a queue when it gets these labels.
+    MatchingGroups(QueueKey, QueueLabels),
     Lease(LeaseLookup),
     /// A KV entry, a timer or a tenant's usage totals.
     State(StateKey),
@@ -67,6 +69,7 @@ pub(crate) enum Loaded {
     Backlog(BacklogPage),
     Checks(DuePage<CheckSubject>),
     Discovery(DiscoveryLoad),
+    MatchingGroups(Option<Vec<MatchingGroup>>),
     Lease(Vec<LeasedCursor>),
     State(StateRow),
 }
@@ -99,7 +102,11 @@ impl Load {
             Load::Backlog(..) => READ_OFFSETS_MAX / 16,
             Load::State(_) => READ_OFFSETS_MAX / 256,
             Load::Checks(..) | Load::Discovery(..) => READ_OFFSETS_MAX,
-            Load::Queue(_) | Load::Partition(..) | Load::PartitionOwner(..) | Load::Lease(_) => 0,
+            Load::Queue(_)
+            | Load::Partition(..)
+            | Load::PartitionOwner(..)
+            | Load::MatchingGroups(..)
+            | Load::Lease(_) => 0,
         };
         offsets.max(READ_OFFSETS_MAX / JOB_LOADS_MAX)
     }
@@ -140,6 +147,7 @@ impl LoadJob {
             Load::Discovery(_, selector, after) => {
                 vec![Loaded::Discovery(store.load_discovery(selector, after)?)]
             }
+            Load::MatchingGroups(..) => bulk!(MatchingGroups, load_matching_groups),
             Load::Lease(_) => bulk!(Lease, find_leases),
         })
     }
@@ -236,6 +244,10 @@ impl Cache {
             (Load::Discovery(key, _, after), Loaded::Discovery(page)) => {
                 self.install_discovery_page(key, &after, page);
             }
+            (Load::MatchingGroups(key, labels), Loaded::MatchingGroups(Some(groups))) => {
+                self.install_matching_groups(key, labels, groups);
+            }
+            (_, Loaded::MatchingGroups(None)) => {}
             (Load::State(key), Loaded::State(row)) => self.install_state(key, row),
             (Load::Lease(lookup), Loaded::Lease(cursors)) => self.install_lease(lookup, cursors),
             _ => unreachable!("a result has the kind of its load"),

@@ -20,6 +20,7 @@ mod invalidate;
 mod keys;
 mod ledger;
 mod load;
+mod matching_groups;
 mod queue;
 mod ready;
 mod segments;
@@ -98,6 +99,7 @@ pub(crate) struct Cache {
     /// The queues of cached partitions. Entries of removed queues are left for eviction.
     partition_queues: HashMap<i64, QueueKey>,
     discoveries: Discoveries,
+    matching_groups: matching_groups::MatchingGroups,
     /// By partition id and base offset.
     segments: BTreeMap<(i64, i64), Segment>,
     /// Entries to evict as soon as they are not pinned.
@@ -190,16 +192,20 @@ impl Cache {
     /// Counts the consumer groups and stream queries of the queues that the current request has
     /// used. Call it after `Usage::touched_bytes`, which removes repeated entries.
     pub(crate) fn touched_groups(&self) -> usize {
-        let queues = self.usage.touched().iter().filter_map(|entry| match entry {
-            CacheEntry::Queue(key) => self.queues.get(key),
-            _ => None,
+        let counts = self.usage.touched().iter().filter_map(|entry| {
+            let CacheEntry::Queue(key) = *entry else { return None };
+            let queue = self.queues.get(&key)?;
+            let matching = self.matching_groups.groups(queue.tenant, key);
+            Some(queue.group_ids.len() + matching.len() + queue.stream_queries.len())
         });
-        queues.map(|queue| queue.group_ids.len() + queue.stream_queries.len()).sum()
+        counts.sum()
     }
 
     /// Updates the queue's size in the memory accounting.
     fn charge_queue(&mut self, key: QueueKey) {
-        self.usage.charge(CacheEntry::Queue(key), self.queues[&key].memory_bytes());
+        let queue = &self.queues[&key];
+        let bytes = queue.memory_bytes() + self.matching_groups.memory_bytes(queue.tenant, key);
+        self.usage.charge(CacheEntry::Queue(key), bytes);
     }
 
     /// Counts an entry against the share of a partition's tenant, if the partition is cached.

@@ -36,11 +36,13 @@ impl Planner<'_> {
             self.tenant = queue.tenant;
             self.queue(&queue.name)
         }))?;
+        collect_all(keys.iter().map(|&key| {
+            let has_groups = !self.cache.queue(key).group_ids.is_empty();
+            if has_groups { self.create_queue_if_expiring(key) } else { Ok(()) }
+        }))?;
         for key in keys {
             if let Some(row) = self.cache.queue(key).row.clone() {
                 self.save_queue(key, row);
-            } else if !self.cache.queue(key).group_ids.is_empty() {
-                self.create_queue_if_expiring(key);
             }
         }
         Ok(())

@@ -21,11 +21,21 @@ impl Planner<'_> {
             None if configure.must_exist => return Ok(Reply::NoSuchQueue),
             None => QueueRow { options: QueueOptions::default(), ..self.new_queue_row(queue) },
         };
+        let row = apply_changes(before.clone(), configure);
+        let is_new = self.cache.queue(queue).row.is_none();
+        if is_new {
+            self.require_matching_groups(queue, &row.namespace, &row.task)?;
+        } else if (&row.namespace, &row.task) != (&before.namespace, &before.task) {
+            self.register_before_relabel(queue, &row)?;
+        }
         // Messages pushed earlier in this batch are stored under the old options.
         self.batch.pack_all(self.cache, &self.settings.cipher);
         let delays = |row: &QueueRow| (row.options.delay_s, row.options.window_s);
-        let row = apply_changes(before.clone(), configure);
-        self.save_queue(queue, row.clone());
+        if is_new {
+            self.create_queue(queue, row.clone());
+        } else {
+            self.save_queue(queue, row.clone());
+        }
         if delays(&row) != delays(&before) {
             self.cache.reset_readiness(queue);
         }

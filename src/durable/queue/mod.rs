@@ -11,6 +11,7 @@ pub(super) mod batch;
 mod configure;
 mod conflation;
 mod crashes;
+mod create;
 mod deferred;
 mod delivery_limit;
 mod dispose;

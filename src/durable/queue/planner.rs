@@ -396,7 +396,7 @@ impl Planner<'_> {
         }
         if self.cache.queue(partition.queue).row.is_none() {
             let row = self.new_queue_row(partition.queue);
-            self.save_queue(partition.queue, row);
+            self.create_queue(partition.queue, row);
         }
         self.batch.writes.partitions.push(NewPartition {
             id: partition.id,

@@ -161,8 +161,12 @@ impl Planner<'_> {
         let has_ttl =
             key.has_ttl || (accepted_us < self.now_us && self.options(queue).ttl().has_queue_ttl());
         let updates_row = has_ttl && cached.exists && cached.expired.is_none();
+        let is_new = !cached.exists;
         if updates_row || self.options(queue).max_size > 0 {
             self.wait_for(self.locks.queue_holder(key.tenant, key.queue))?;
+        }
+        if is_new {
+            self.prepare_implicit_queue(queue)?;
         }
         Ok(partition)
     }

@@ -3,7 +3,7 @@
 //!
 //! `pop` calls [`Planner::register_group`] or [`Planner::select_by_discovery`] first, and then
 //! selects messages from each queue. If a worker must register the group, the pop is planned again
-//! afterwards.
+//! afterwards. `create` registers a discovery's group on the queues that match later.
 
 use std::sync::Arc;
 
@@ -13,9 +13,11 @@ use super::task::{StepOutcome, Task, TaskKind};
 use crate::admin::Scope;
 use crate::cache::{DiscoveryKey, PartitionRef, QueueKey};
 use crate::queue_meter::ConsumerEvent;
-use crate::storage::{CheckSubject, CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
+use crate::storage::{
+    CheckSubject, CursorState, DiscoveryRow, GroupOptions, NewDiscovery, NewGroup, Selector,
+};
 use crate::types::{Pop, PopTarget, QUEUE_MODE_GROUP, StartPosition};
-use queen_types::{QueueClass, RequestError, TenantId};
+use queen_types::{RequestError, TenantId};
 
 /// Maximum number of cursors (one per partition) that a registration writes as part of a batch. A
 /// worker handles larger queues.
@@ -43,6 +45,12 @@ pub(crate) fn selector_of(tenant: TenantId, pop: &Pop) -> Option<Selector> {
         permitted: permitted.clone(),
         ..Selector::new(tenant, namespace, task, &pop.group)
     })
+}
+
+/// The start position of a discovery's group in a queue that was created after its first pop. Every
+/// message there is new to the group.
+pub(super) fn start_in_newer_queue(start: StartPosition) -> StartPosition {
+    if start == StartPosition::New { StartPosition::All } else { start }
 }
 
 /// Stores a group with its start position in every partition.
@@ -75,14 +83,28 @@ impl Planner<'_> {
         pop: &Pop,
         start: StartPosition,
     ) -> Plan<Result<i64, RequestError>> {
-        let name = &*pop.group;
+        if let Some(id) = self.group(key, &pop.group)? {
+            return Ok(Ok(id));
+        }
+        self.create_queue_if_expiring(key)?;
+        let options = GroupOptions { start, conflation: pop.conflation == Some(true) };
+        self.register_with_options(key, &pop.group, options)
+    }
+
+    /// Like [`Self::register_group`], but creates no queue.
+    pub(super) fn register_with_options(
+        &mut self,
+        key: QueueKey,
+        name: &str,
+        options: GroupOptions,
+    ) -> Plan<Result<i64, RequestError>> {
         if let Some(id) = self.group(key, name)? {
             return Ok(Ok(id));
         }
         if let Err(error) = self.cache.queue(key).admit_group(name) {
             return Ok(Err(error));
         }
-        self.create_queue_if_expiring(key);
+        let start = options.start;
         // A group that starts in the past makes consumed messages pending again, which affects
         // their expiry. Without other groups, no message has been consumed.
         if start != StartPosition::New && !self.cache.queue(key).group_ids.is_empty() {
@@ -92,16 +114,9 @@ impl Planner<'_> {
             let subject = CheckSubject::RewoundPartitions { after: "".into() };
             self.schedule_check(key, subject, self.now_us);
         }
-        let id = self.cache.allocate_id();
+        let group = self.new_group(key, name, options);
+        let id = group.id;
         let queue = self.cache.queue(key);
-        let group = NewGroup {
-            id,
-            queue: QueueName { tenant: self.tenant, name: queue.name.clone() },
-            name: name.into(),
-            start,
-            conflation: pop.conflation == Some(true),
-            created_us: self.now_us,
-        };
         let is_small = queue.is_complete && queue.partitions.len() <= INLINE_CURSORS_MAX;
         let ends: Vec<(i64, i64)> = match start {
             // A group without cursors starts at the oldest message.
@@ -119,9 +134,8 @@ impl Planner<'_> {
                 return blocked;
             }
         };
-        self.cache.insert_group(key, &group);
-        self.batch.writes.groups.push(group);
-        self.batch.work += 1 + ends.len();
+        self.save_group(key, group);
+        self.batch.work += ends.len();
         for (partition_id, end) in ends {
             let partition = PartitionRef { queue: key, id: partition_id };
             self.move_cursor(partition.cursor(id), CursorState::at(end));
@@ -129,16 +143,27 @@ impl Planner<'_> {
         Ok(Ok(id))
     }
 
-    /// Creates a missing queue if a policy sets `expires` for its name. A pop normally creates no
-    /// queue, but groups expire only with their queue.
-    pub(crate) fn create_queue_if_expiring(&mut self, key: QueueKey) {
-        let queue = self.cache.queue(key);
-        let policies = &self.cache.policies;
-        let policy = || policies.definition(queue.tenant, QueueClass::Durable, &queue.name);
-        if queue.row.is_none() && policy().expires_ms.is_some() {
-            let row = self.new_queue_row(key);
-            self.save_queue(key, row);
+    pub(super) fn new_group(
+        &mut self,
+        key: QueueKey,
+        name: &str,
+        options: GroupOptions,
+    ) -> NewGroup {
+        NewGroup {
+            id: self.cache.allocate_id(),
+            queue: self.cache.queue(key).qualified_name(),
+            name: name.into(),
+            start: options.start,
+            conflation: options.conflation,
+            created_us: self.now_us,
         }
+    }
+
+    /// Adds a group without cursors to the cache and to the batch's writes.
+    pub(super) fn save_group(&mut self, key: QueueKey, group: NewGroup) {
+        self.cache.insert_group(key, &group);
+        self.batch.writes.groups.push(group);
+        self.batch.work += 1;
     }
 
     /// Selects from the matching queues in rotation. Queues found empty are not examined again
@@ -215,8 +240,9 @@ impl Planner<'_> {
         if discovery.is_loaded && !std::mem::replace(&mut discovery.is_recorded, true) {
             let first_pop = DiscoveryRow { since_us: self.now_us, excepted: Vec::new() };
             discovery.row.get_or_insert(first_pop);
-            self.batch.writes.discoveries.push((selector, self.now_us));
+            self.record_discovery(selector, pop);
         }
+        let discovery = self.cache.discovery(key);
         if let Some(page) = discovery.next_page(key) {
             return self.load(page);
         }
@@ -231,17 +257,27 @@ impl Planner<'_> {
         if discovery.is_registering() { Err(Blocked) } else { Ok(key) }
     }
 
+    fn record_discovery(&mut self, selector: Selector, pop: &Pop) {
+        self.cache.invalidate_matching_groups(self.tenant, |labels| {
+            selector.selects(&labels.queue.name, &labels.namespace, &labels.task)
+        });
+        let conflation = pop.conflation == Some(true);
+        let options = GroupOptions { start: self.start_position(pop), conflation };
+        self.batch.writes.discoveries.push(NewDiscovery {
+            selector,
+            since_us: self.now_us,
+            options,
+        });
+    }
+
     /// Registers the group on a queue if it still matches.
     fn join_queue(&mut self, key: DiscoveryKey, name: &str, pop: &Pop) -> Plan<Joined> {
         let queue = self.queue(name)?;
         let Some(is_newer) = self.cache.match_discovery(key, queue) else {
             return Ok(Joined::Unmatched);
         };
-        let start = match self.start_position(pop) {
-            // Every message of a queue created after the group's first pop is new to the group.
-            StartPosition::New if is_newer => StartPosition::All,
-            start => start,
-        };
+        let start = self.start_position(pop);
+        let start = if is_newer { start_in_newer_queue(start) } else { start };
         let registered = self.register_group(queue, pop, start)?;
         Ok(registered.map_or_else(Joined::Rejected, |group_id| Joined::Group(queue, group_id)))
     }

@@ -70,16 +70,19 @@ impl<'a> Statement<'a> {
             row.expired.dropped,
         ]);
         self.add_partitions(writes);
-        let discoveries = Vec::from_iter(writes.discoveries.iter().flat_map(|(row, since_us)| {
-            row.like_patterns().into_iter().map(move |pattern| (row, since_us, pattern))
+        let discoveries = Vec::from_iter(writes.discoveries.iter().flat_map(|row| {
+            row.selector.like_patterns().into_iter().map(move |pattern| (row, pattern))
         }));
-        add!(self, "discoveries.sql", discoveries, |&(row, since_us, ref pattern)| [
-            row.tenant.as_uuid(),
-            &*row.group,
-            &*row.namespace,
-            &*row.task,
-            since_us,
+        add!(self, "discoveries.sql", discoveries, |&(row, ref pattern)| [
+            row.selector.tenant.as_uuid(),
+            &*row.selector.group,
+            &*row.selector.namespace,
+            &*row.selector.task,
+            row.since_us,
             pattern.clone(),
+            start_columns(row.options.start).0,
+            start_columns(row.options.start).1,
+            row.options.conflation,
         ]);
         add!(self, "spool_positions.sql", writes.spool_positions, |(id, position)| [
             id,
@@ -142,8 +145,8 @@ impl<'a> Statement<'a> {
             row.queue.tenant.as_uuid(),
             &*row.queue.name,
             &*row.name,
-            start_columns(row).0,
-            start_columns(row).1,
+            start_columns(row.start).0,
+            start_columns(row.start).1,
             row.created_us,
             row.conflation,
         ]);
@@ -407,7 +410,7 @@ impl Storage {
                 row.id,
                 row.queue.tenant.as_uuid(),
                 &*row.queue.name,
-                start_columns(row).1,
+                start_columns(row.start).1,
                 row.created_us
             ]);
         }
@@ -416,8 +419,8 @@ impl Storage {
 }
 
 /// The `mode` and `from_us` columns of a group.
-fn start_columns(group: &NewGroup) -> (&'static str, Option<i64>) {
-    match group.start {
+fn start_columns(start: StartPosition) -> (&'static str, Option<i64>) {
+    match start {
         StartPosition::All => ("all", None),
         StartPosition::New => ("new", None),
         StartPosition::At(time_us) => ("from", Some(time_us)),

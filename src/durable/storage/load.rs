@@ -17,11 +17,12 @@ use super::expiry::{ExpiredOffsets, ExpiryCheck, expired_counts_of};
 use super::lease_id::lease_scope;
 use super::*;
 use crate::types::{
-    Cancellation, Deliveries, DueKind, HEADER_BYTES, Replay, SpoolReplayResult, segment_of_header,
+    Cancellation, Deliveries, DueKind, HEADER_BYTES, Replay, SpoolReplayResult, StartPosition,
+    segment_of_header,
 };
 use queen_postgres::DbError;
 use queen_types::TenantId;
-use queen_types::limits::SPOOL_POSITIONS_MAX;
+use queen_types::limits::{GROUPS_MAX, SPOOL_POSITIONS_MAX};
 
 /// Bytes of each range that are read with priority, and the limit for read-ahead.
 const READ_SMALL_BYTES: i64 = 128 << 10;
@@ -346,9 +347,32 @@ impl Store for Storage {
             .map(|(task, name)| QueuePosition { task: task.into(), name: name.into() });
         Ok(DiscoveryLoad {
             row: first_pop.map(|(since_us, excepted)| DiscoveryRow { since_us, excepted }),
-            is_recorded: row.try_get("has_patterns")?,
+            is_recorded: row.try_get("is_recorded")?,
             queues: queues.collect(),
         })
+    }
+
+    fn load_matching_groups(
+        &mut self,
+        keys: &[QueueLabels],
+    ) -> Result<Vec<Option<Vec<MatchingGroup>>>, DbError> {
+        let params: Params<'_> = &[
+            &column(keys, |key| key.queue.tenant.as_uuid()),
+            &column(keys, |key| &*key.queue.name),
+            &column(keys, |key| &*key.namespace),
+            &column(keys, |key| &*key.task),
+            &(GROUPS_MAX as i64),
+            &LOAD_GROUPS_MAX,
+        ];
+        let sql = include_str!("sql/load/matching_groups.sql");
+        let lists: Vec<Vec<MatchingGroup>> =
+            self.bulk(sql, keys, params, |_, rows| rows.iter().map(matching_group_of).collect())?;
+        // The list that reaches the limit may be incomplete.
+        let mut total = 0;
+        Ok(Vec::from_iter(lists.into_iter().map(|groups| {
+            total += groups.len() as i64;
+            (total < LOAD_GROUPS_MAX).then_some(groups)
+        })))
     }
 
     fn find_leases(&mut self, keys: &[LeaseLookup]) -> Result<Vec<Vec<LeasedCursor>>, DbError> {
@@ -430,6 +454,19 @@ fn queue_of(key: &QueueName, row: &Row) -> Result<QueueLoad, DbError> {
         });
     }
     Ok(load)
+}
+
+fn matching_group_of(row: &Row) -> Result<MatchingGroup, DbError> {
+    let start = match (row.try_get::<_, Option<&str>>("mode")?, row.try_get("from_us")?) {
+        (Some("new"), _) => StartPosition::New,
+        (_, Some(time_us)) => StartPosition::At(time_us),
+        (_, None) => StartPosition::All,
+    };
+    Ok(MatchingGroup {
+        name: row.try_get::<_, &str>("group_name")?.into(),
+        since_us: row.try_get("since_us")?,
+        options: GroupOptions { start, conflation: row.try_get("conflation")? },
+    })
 }
 
 fn cursors_of(rows: &[Row]) -> Result<Vec<(i64, CursorState)>, DbError> {

@@ -45,6 +45,7 @@ pub use self::rows::{
     NewPartition, NewSegment, OffsetRange, PartitionLookup, PartitionRow, QueueLoad, QueueName,
     QueuePosition, QueueRow, SegmentContent, SegmentRead, Selector, WriteSet,
 };
+pub use self::rows::{GroupOptions, MatchingGroup, NewDiscovery, QueueLabels};
 pub use self::state::DueScan;
 pub(crate) use self::state::{
     DuePage, SkippedPartition, StateKey, StateKind, StateRow, TenantUsage, Timer, kv_row_of,

@@ -36,8 +36,7 @@ pub struct WriteSet {
     pub queues: BTreeMap<i64, QueueRow>,
     pub partitions: Vec<NewPartition>,
     pub groups: Vec<NewGroup>,
-    /// The first discovery pops of a group or with a scope, and their time.
-    pub discoveries: Vec<(Selector, i64)>,
+    pub discoveries: Vec<NewDiscovery>,
     pub segments: Vec<NewSegment>,
     /// The reserved messages of `segments`, by queue id and partition id.
     pub reservations: BTreeMap<(i64, i64), Reservations>,
@@ -311,11 +310,54 @@ impl Selector {
     }
 
     pub fn matches(&self, queue: &QueueRow) -> bool {
-        self.tenant == queue.tenant
-            && self.permits(&queue.name)
-            && (self.namespace.is_empty() || *self.namespace == *queue.namespace)
-            && (self.task.is_empty() || *self.task == *queue.task)
+        self.tenant == queue.tenant && self.selects(&queue.name, &queue.namespace, &queue.task)
     }
+
+    /// Like [`Selector::matches`], for a queue of the same tenant.
+    pub(crate) fn selects(&self, queue: &str, namespace: &str, task: &str) -> bool {
+        (self.namespace.is_empty() || *self.namespace == *namespace)
+            && (self.task.is_empty() || *self.task == *task)
+            && self.permits(queue)
+    }
+}
+
+/// The parameters of a pop that count only when it registers its group.
+#[derive(Clone, Copy, Debug)]
+pub struct GroupOptions {
+    pub start: StartPosition,
+    pub conflation: bool,
+}
+
+/// The first discovery pop of a group, or the first with a token's scope.
+#[derive(Clone, Debug)]
+pub struct NewDiscovery {
+    pub selector: Selector,
+    pub since_us: i64,
+    pub options: GroupOptions,
+}
+
+#[cfg(test)]
+impl Extend<NewDiscovery> for BTreeMap<Selector, i64> {
+    fn extend<I: IntoIterator<Item = NewDiscovery>>(&mut self, rows: I) {
+        self.extend(rows.into_iter().map(|row| (row.selector, row.since_us)));
+    }
+}
+
+/// A queue with the namespace and task that it is about to get.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct QueueLabels {
+    pub queue: QueueName,
+    pub namespace: Arc<str>,
+    pub task: Arc<str>,
+}
+
+/// A group with a stored discovery that matches a [`QueueLabels`].
+#[derive(Clone, Debug)]
+pub struct MatchingGroup {
+    pub name: Arc<str>,
+    /// The time of its first discovery pop.
+    pub since_us: i64,
+    pub options: GroupOptions,
 }
 
 /// Converts the patterns of a token's scope to a parameter for `LIKE ANY`.
@@ -359,7 +401,7 @@ impl QueuePosition {
 pub struct DiscoveryLoad {
     /// Valid only on the first page.
     pub row: Option<DiscoveryRow>,
-    /// Whether `row` exists, and has the names that the selector permits.
+    /// Whether `row` exists, and has its options and the names that the selector permits.
     pub(crate) is_recorded: bool,
     /// Fewer than `DISCOVERY_PAGE_QUEUES` only on the last page.
     pub queues: Vec<QueuePosition>,

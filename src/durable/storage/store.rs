@@ -6,9 +6,9 @@ use uuid::Uuid;
 
 use super::{
     BacklogPage, BacklogScan, CheckScan, CursorRead, CursorState, DeadLetterPage, DiscoveryLoad,
-    DuePage, DueScan, ExpiryCheck, HashRow, LeaseLookup, LeasedCursor, NewGroup, OffsetRange,
-    PartitionLookup, PartitionRow, QueueLoad, QueueName, QueuePosition, SegmentLoad, SegmentRead,
-    Selector, SkippedPartition, StateKey, StateRow, TenantChecks, Timer,
+    DuePage, DueScan, ExpiryCheck, HashRow, LeaseLookup, LeasedCursor, MatchingGroup, NewGroup,
+    OffsetRange, PartitionLookup, PartitionRow, QueueLabels, QueueLoad, QueueName, QueuePosition,
+    SegmentLoad, SegmentRead, Selector, SkippedPartition, StateKey, StateRow, TenantChecks, Timer,
 };
 use crate::types::{Cancellation, DueKind, Replay};
 use queen_postgres::DbError;
@@ -62,6 +62,14 @@ pub trait Store {
         selector: &Selector,
         after: &QueuePosition,
     ) -> Result<DiscoveryLoad, DbError>;
+
+    /// Returns `None` for the queues whose groups did not fit in the read, but never for the first.
+    fn load_matching_groups(
+        &mut self,
+        keys: &[QueueLabels],
+    ) -> Result<Vec<Option<Vec<MatchingGroup>>>, DbError> {
+        Ok(vec![Some(Vec::new()); keys.len()])
+    }
 
     /// Reads the cursors of each group at most once, however many of the leases name it.
     fn find_leases(&mut self, keys: &[LeaseLookup]) -> Result<Vec<Vec<LeasedCursor>>, DbError>;

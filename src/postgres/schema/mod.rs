@@ -16,7 +16,6 @@ use super::DbError;
 use super::error::error_text;
 
 const FUNCTIONS: &str = concat!(
-    include_str!("functions/absent_groups.sql"),
     include_str!("functions/advance_ids.sql"),
     include_str!("functions/advance_revision.sql"),
     include_str!("functions/after_queue_delete.sql"),
@@ -96,6 +95,8 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.8.0", sql: include_str!("migrations/purged_before.sql") },
     Migration { oldest_release: "0.9.0", sql: include_str!("migrations/blocking_offset.sql") },
     Migration { oldest_release: "0.9.0", sql: include_str!("migrations/reservation_totals.sql") },
+    Migration { oldest_release: "0.9.0", sql: include_str!("migrations/discovery_start.sql") },
+    Migration { oldest_release: "0.9.0", sql: include_str!("migrations/matching_groups.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

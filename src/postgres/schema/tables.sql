@@ -517,9 +517,9 @@ COMMENT ON COLUMN queen.spool_report.end_position IS
 -- A partial index, because most queues have neither retention nor a maximum wait time.
 CREATE INDEX durable_queue_retained ON queen.durable_queue (log_group, id) WHERE queen.retention_age_us(options) IS NOT NULL;
 
--- A discovery pop registers its group on each queue it finds. In mode `new` the group would miss
--- the first messages of a queue created between two pops, so queues created after since_us are read
--- from the beginning. In every mode, the row keeps their messages for the group; see queen.absent_groups.
+-- A discovery pop registers its group on each queue it finds, and this row registers it on each that is
+-- created or relabelled later. In mode `new` the group would miss the first messages of a queue that it
+-- joins late, so queues created after since_us are read from the beginning.
 CREATE TABLE queen.durable_discovery (
   tenant uuid NOT NULL,
   group_name text COLLATE "C" NOT NULL,
@@ -528,6 +528,9 @@ CREATE TABLE queen.durable_discovery (
   since_us bigint NOT NULL,
   excepted bigint[] NOT NULL DEFAULT '{}',
   patterns text[],
+  mode text COLLATE "C" CHECK (mode IN ('all', 'new', 'from')),
+  from_us bigint,
+  conflation boolean NOT NULL DEFAULT false,
   PRIMARY KEY (tenant, namespace, task, group_name)
 );
 
@@ -537,6 +540,8 @@ COMMENT ON COLUMN queen.durable_discovery.excepted IS
   'Queues from which the group was deleted; there it restarts like a new group.';
 COMMENT ON COLUMN queen.durable_discovery.patterns IS
   'LIKE patterns for the queues that the tokens of those pops may consume. NULL if unknown, which matches all.';
+COMMENT ON COLUMN queen.durable_discovery.mode IS
+  'With from_us and conflation, the options of the first pop. NULL if unknown, which counts as all until the next pop.';
 
 -- Vacuum must not truncate the next two tables, because that takes an exclusive lock. Values are
 -- text, since jsonb would reorder keys and reject \u0000.

@@ -63,34 +63,13 @@ fn group_list_reads_each_group_a_few_times() {
     assert!(entries < 2 * GROUPS, "{entries}");
 }
 
-/// Makes `g` an absent group of every queue with the task `t`.
-fn discover(fixture: &Fixture) {
-    fixture.database.execute(
-        "INSERT INTO queen.durable_discovery (tenant, group_name, namespace, task, since_us)
-         SELECT tenant, 'g', '', 't', 0 FROM queen.durable_queue WHERE name = 'q'",
-    );
-}
-
-#[test]
-fn pages_of_absent_groups_examine_only_their_queues() {
-    const QUEUES: usize = 1_000;
-    let (fixture, tenant) = with_queues(QUEUES);
-    discover(&fixture);
-    let (mut queues, mut after) = (Vec::new(), String::new());
-    while queues.len() < QUEUES {
-        let page = tenant.get(&format!("consumer-groups?limit=40{after}"));
-        queues.extend(column(&page, "queueName"));
-        after = format!("&afterQueue={}&afterGroup=g", page[39]["queueName"].as_str().unwrap());
-    }
-    assert!(queues.into_iter().eq((1..=QUEUES).map(|number| format!("q{number:04}"))));
-    let entries = entries_read(&fixture, "durable_discovery_pkey");
-    assert!(entries < 4 * QUEUES, "{entries}");
-}
-
 #[test]
 fn cursors_continue_after_a_queue_and_partition() {
     let (fixture, tenant) = with_queues(3);
-    discover(&fixture);
+    fixture.database.execute(
+        "INSERT INTO queen.durable_group (id, tenant, queue, name, mode, created_us)
+         SELECT 1000000 + id, tenant, name, 'g', 'all', 0 FROM queen.durable_queue WHERE task = 't'",
+    );
     for queue in ["a", "q0002", "z"] {
         let items = numbered(3, |name| json!({"queue": queue, "partition": name, "payload": 1}));
         tenant.post("push", json!({"items": items})).expect(201);

@@ -1,6 +1,5 @@
 //! Durable queues over HTTP, with a real PostgreSQL server.
 
-mod absent_groups;
 mod access;
 mod auth;
 mod autopilot;
@@ -17,6 +16,7 @@ mod full_disk;
 mod groups;
 mod idle_partitions;
 mod kills;
+mod matching_groups;
 mod monitoring;
 mod must_exist;
 mod outage;

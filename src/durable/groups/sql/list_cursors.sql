@@ -8,16 +8,6 @@
 -- of sorting all cursors.
 -- $1 tenant, $2 group, $3 limit, $4 offset, $5 permitted queues (NULL: all), $6 and $7 the queue and
 -- partition after which to start ($7 NULL: after the whole queue)
---
--- Each queue but $6 yields a row, which limits the queues to read.
-WITH last_queue AS MATERIALIZED (
-  -- Names have at most 512 bytes, so the second bound is above all of them.
-  SELECT coalesce((
-    SELECT queue FROM queen.durable_group
-    WHERE tenant = $1::uuid AND name = $2::text AND queue > $6::text AND ($5::text[] IS NULL OR queue LIKE ANY ($5::text[]))
-    ORDER BY queue LIMIT 1 OFFSET $3::bigint + $4::bigint
-  ), repeat(chr(1114111), 129)) AS name
-)
 SELECT page.queue, page.conflation, page.partition, page.lease_id, page.settled_us, page.settled_count,
        backlog.pending AS lag,
        greatest(page.now_us - first_pending.created_us, 0) AS lag_us
@@ -29,26 +19,15 @@ FROM (
     SELECT queen.now_us() AS now_us
   ) AS clock
   CROSS JOIN (
-    SELECT * FROM (
-      (
-        SELECT stored.id, stored.queue, stored.conflation,
-               EXISTS (SELECT FROM queen.durable_cursor WHERE group_id = stored.id OFFSET 20000) AS has_many,
-               (SELECT EXISTS (SELECT FROM queen.durable_reservation WHERE queue_id = queue.id OFFSET 0)
-                FROM queen.durable_queue AS queue WHERE tenant = $1::uuid AND name = stored.queue) AS has_reservations
-        FROM queen.durable_group AS stored
-        WHERE stored.tenant = $1::uuid AND stored.name = $2::text AND stored.queue >= $6::text
-          AND ($5::text[] IS NULL OR stored.queue LIKE ANY ($5::text[]))
-        ORDER BY stored.queue LIMIT $3::bigint + $4::bigint + 1
-      ) UNION ALL (
-        SELECT 0, queue.name, false, false, false FROM queen.durable_queue AS queue
-        WHERE EXISTS (SELECT FROM queen.durable_discovery WHERE tenant = $1::uuid AND group_name = $2::text)
-          AND queue.tenant = $1::uuid AND queue.name > $6::text AND ($5::text[] IS NULL OR queue.name LIKE ANY ($5::text[]))
-          AND queue.name <= (SELECT name FROM last_queue)
-          AND EXISTS (SELECT FROM queen.absent_groups($1::uuid, queue.name) AS absent WHERE absent.name = $2::text OFFSET 0)
-        ORDER BY queue.name LIMIT $3::bigint + $4::bigint
-      )
-    ) AS both_kinds
-    ORDER BY queue LIMIT $3::bigint + $4::bigint + 1
+    SELECT stored.id, stored.queue, stored.conflation,
+           EXISTS (SELECT FROM queen.durable_cursor WHERE group_id = stored.id OFFSET 20000) AS has_many,
+           (SELECT EXISTS (SELECT FROM queen.durable_reservation WHERE queue_id = queue.id OFFSET 0)
+            FROM queen.durable_queue AS queue WHERE tenant = $1::uuid AND name = stored.queue) AS has_reservations
+    FROM queen.durable_group AS stored
+    WHERE stored.tenant = $1::uuid AND stored.name = $2::text AND stored.queue >= $6::text
+      AND ($5::text[] IS NULL OR stored.queue LIKE ANY ($5::text[]))
+    -- Each queue but $6 yields a row, which limits the queues to read.
+    ORDER BY stored.queue LIMIT $3::bigint + $4::bigint + 1
   ) AS grp
   LEFT JOIN LATERAL (
     SELECT cur.* FROM queen.durable_cursor AS cur WHERE NOT grp.has_many AND cur.group_id = grp.id

@@ -10,11 +10,6 @@ WITH clock AS MATERIALIZED (
 ), grp AS MATERIALIZED (
   SELECT stored.id, stored.name, stored.queue FROM queen.durable_group AS stored
   WHERE stored.tenant = $1::uuid AND ($5::text[] IS NULL OR stored.queue LIKE ANY ($5::text[]))
-  UNION ALL
-  SELECT 0, absent.name, queue.name
-  FROM queen.durable_queue AS queue CROSS JOIN LATERAL queen.absent_groups($1::uuid, queue.name) AS absent
-  WHERE EXISTS (SELECT FROM queen.durable_discovery WHERE tenant = $1::uuid)
-    AND queue.tenant = $1::uuid AND ($5::text[] IS NULL OR queue.name LIKE ANY ($5::text[]))
 ), queues AS MATERIALIZED (
   SELECT queue.id, names.queue AS name, translate($6::text::jsonb ->> queue.id::text, '[]', '{}')::bigint[] AS only_ids,
          EXISTS (SELECT FROM queen.durable_reservation WHERE queue_id = queue.id OFFSET 0) AS has_reservations

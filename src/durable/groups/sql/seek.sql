@@ -8,7 +8,6 @@ WITH existing_group AS (
   SELECT id FROM queen.durable_group WHERE tenant = $1 AND queue = $3 AND name = $2
 ), refusal AS (
   SELECT WHERE $10::boolean AND NOT EXISTS (TABLE existing_group)
-    AND NOT EXISTS (SELECT FROM queen.absent_groups($1, $3) WHERE name = $2)
 ), target AS MATERIALIZED (
   SELECT part.id, part.queue_id, part.expired IS NOT NULL AS uses_expiry,
          CASE WHEN $5::bigint IS NOT NULL THEN queen.durable_offset_at(part.id, least($5::bigint, $9::bigint + 1))

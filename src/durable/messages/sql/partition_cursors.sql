@@ -16,7 +16,10 @@ CROSS JOIN LATERAL (
 CROSS JOIN LATERAL (
   SELECT stored.* FROM queen.durable_queue AS stored WHERE stored.id = part.queue_id OFFSET 0
 ) AS queue
-LEFT JOIN LATERAL (SELECT id, name FROM queen.queue_groups($1::uuid, queue.name) OFFSET 0) AS grp ON true
+LEFT JOIN LATERAL (
+  SELECT stored.id, stored.name FROM queen.durable_group AS stored
+  WHERE stored.tenant = $1::uuid AND stored.queue = queue.name OFFSET 0
+) AS grp ON true
 LEFT JOIN LATERAL (
   SELECT cur.* FROM queen.durable_cursor AS cur
   WHERE cur.group_id = grp.id AND cur.partition_id = part.id OFFSET 0

@@ -1,5 +1,4 @@
--- Lists consumer groups with their total lag and progress, one row per group and queue. That
--- includes queen.absent_groups, with the id 0.
+-- Lists consumer groups with their total lag and progress, one row per group and queue.
 --
 -- A segment is a row of consecutive messages; a partition's oldest and newest segments give its
 -- offset range (`extents`), which is read once for all groups. queen.backlog gives the part of it
@@ -19,40 +18,14 @@
 -- in the name of the group or queue (NULL: any)
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
-), joined AS MATERIALIZED (
+), page AS MATERIALIZED (
   SELECT id, queue, name, mode, from_us, created_us, conflation FROM queen.durable_group AS grp
   WHERE grp.tenant = $1::uuid AND ($4::text IS NULL OR grp.queue = $4::text)
     AND ($5::text[] IS NULL OR grp.queue LIKE ANY ($5::text[]))
     AND ($6::text IS NULL OR grp.name = $6::text) AND (grp.queue, grp.name) > ($7::text, $8::text)
     AND ($11::text IS NULL OR strpos(lower(grp.name), lower($11::text COLLATE "C")) > 0
          OR strpos(lower(grp.queue), lower($11::text COLLATE "C")) > 0)
-  ORDER BY grp.queue, grp.name LIMIT $2::bigint + $3::bigint
-), searched AS MATERIALIZED (
-  -- The absent groups of the queues in which one can be on the page.
-  SELECT queue.name, absent.names, absent.created_us FROM queen.durable_queue AS queue
-  CROSS JOIN LATERAL (
-    SELECT array_agg(one.name) AS names, array_agg(one.created_us) AS created_us
-    FROM queen.absent_groups($1::uuid, queue.name) AS one
-    WHERE ($6::text IS NULL OR one.name = $6::text) AND (queue.name, one.name) > ($7::text, $8::text)
-      AND ($11::text IS NULL OR strpos(lower(one.name), lower($11::text COLLATE "C")) > 0
-           OR strpos(lower(queue.name), lower($11::text COLLATE "C")) > 0)
-  ) AS absent
-  WHERE EXISTS (SELECT FROM queen.durable_discovery WHERE tenant = $1::uuid)
-    AND queue.tenant = $1::uuid AND ($4::text IS NULL OR queue.name = $4::text)
-    AND ($5::text[] IS NULL OR queue.name LIKE ANY ($5::text[])) AND queue.name >= $7::text
-    -- Names have at most 512 bytes, so the second bound is above all of them.
-    AND queue.name <= coalesce(
-      (SELECT max(joined.queue) FROM joined HAVING count(*) = $2::bigint + $3::bigint), repeat(chr(1114111), 129)
-    )
-    AND absent.names IS NOT NULL
-  ORDER BY queue.name LIMIT $2::bigint + $3::bigint
-), page AS MATERIALIZED (
-  -- Here an absent group has a negative id, because the joins need a unique one.
-  SELECT * FROM joined
-  UNION ALL
-  SELECT -row_number() OVER (), searched.name, absent.name, 'all', NULL, absent.created_us, false
-  FROM searched CROSS JOIN LATERAL unnest(searched.names, searched.created_us) AS absent (name, created_us)
-  ORDER BY queue, name LIMIT $2::bigint OFFSET $3::bigint
+  ORDER BY grp.queue, grp.name LIMIT $2::bigint OFFSET $3::bigint
 ), selected AS MATERIALIZED (
   SELECT queue.id, names.queue AS name,
          greatest((queue.options->>'delay_s')::bigint, (queue.options->>'window_s')::bigint) AS delay_s
@@ -140,7 +113,7 @@ WITH clock AS MATERIALIZED (
   ) AS first_pending ON true
   GROUP BY positions.group_id
 )
-SELECT greatest(page.id, 0) AS id, page.name, page.queue, page.mode, page.from_us, page.created_us, page.conflation,
+SELECT page.id, page.name, page.queue, page.mode, page.from_us, page.created_us, page.conflation,
        coalesce(totals.members, 0) AS members, coalesce(totals.cursors, 0) AS cursors,
        coalesce(totals.lagging_partitions, 0) AS lagging_partitions,
        coalesce(totals.lag, 0) AS lag, greatest(coalesce(totals.lag_us, 0), 0) AS lag_us,

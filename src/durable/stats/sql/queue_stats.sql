@@ -40,8 +40,8 @@ WITH clock AS MATERIALIZED (
   SELECT page.id AS queue_id, grp.id
   FROM page
   CROSS JOIN LATERAL (
-    SELECT stored.id FROM queen.queue_groups($1::uuid, page.name) AS stored
-    WHERE $5::text IS NULL OR stored.name = $5::text OFFSET 0
+    SELECT stored.id FROM queen.durable_group AS stored
+    WHERE stored.tenant = $1::uuid AND stored.queue = page.name AND ($5::text IS NULL OR stored.name = $5::text) OFFSET 0
   ) AS grp
   WHERE NOT page.is_large
 ), group_counts AS MATERIALIZED (

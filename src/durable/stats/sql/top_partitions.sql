@@ -14,7 +14,7 @@ WITH clock AS MATERIALIZED (
 ), groups AS MATERIALIZED (
   SELECT page.id AS queue_id, page.only_ids, grp.id
   FROM page
-  CROSS JOIN LATERAL (SELECT id FROM queen.queue_groups($1::uuid, page.name) OFFSET 0) AS grp
+  CROSS JOIN LATERAL (SELECT id FROM queen.durable_group WHERE tenant = $1::uuid AND queue = page.name OFFSET 0) AS grp
 ), group_counts AS MATERIALIZED (
   SELECT groups.queue_id, count(*) AS groups FROM groups GROUP BY groups.queue_id
 ), positions AS MATERIALIZED (

@@ -23,7 +23,6 @@ DECLARE
   partition_row record;
   last_base bigint;
   tail_offset bigint;
-  has_absent_group boolean;
   has_reservations boolean;
   has_groups boolean;
   consumed bigint;
@@ -59,7 +58,6 @@ BEGIN
     END IF;
     CONTINUE WHEN queue_row.id <> ALL (queue_ids);
     scanned := scanned + 1;
-    has_absent_group := EXISTS (SELECT FROM queen.absent_groups(queue_row.tenant, queue_row.name));
     has_reservations := queen.has_reservations(queue_row.id);
     FOR partition_row IN
       SELECT id, name, expired_before FROM queen.durable_partition WHERE queue_id = at_queue AND name > at_partition
@@ -76,8 +74,8 @@ BEGIN
       FROM queen.durable_group AS group_row
       WHERE group_row.tenant = queue_row.tenant AND group_row.queue = queue_row.name;
       has_groups := consumed IS NOT NULL;
-      IF NOT has_groups OR has_absent_group THEN
-        consumed := least(consumed, coalesce(partition_row.expired_before, 0));
+      IF NOT has_groups THEN
+        consumed := coalesce(partition_row.expired_before, 0);
       END IF;
       LOOP
         SELECT base_offset, base_offset + count AS next_offset, created_us + queue_row.age_us AS due_us,

@@ -33,7 +33,8 @@ BEGIN
     FROM queen.durable_cursor AS cursor_row
     WHERE cursor_row.group_id = group_row.id AND cursor_row.partition_id = target_partition
   ), newest.is_empty)) AS are_done
-  INTO consumers FROM queen.queue_groups(queue_tenant, queue_name) AS group_row;
+  INTO consumers FROM queen.durable_group AS group_row
+  WHERE group_row.tenant = queue_tenant AND group_row.queue = queue_name;
   RETURN CASE consumers.number
     WHEN 0 THEN newest.is_empty OR coalesce(newest.next_offset <= expired_before, false) ELSE consumers.are_done
   END;

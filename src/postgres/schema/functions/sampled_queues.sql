@@ -7,7 +7,7 @@ CREATE OR REPLACE FUNCTION queen.sampled_queues(queue_ids bigint[], total_cost_m
 LANGUAGE sql STABLE AS $$
   WITH costs AS MATERIALIZED (
     SELECT id, name,
-      (2 + (SELECT count(*) FROM queen.queue_groups(stored.tenant, stored.name)))
+      (2 + (SELECT count(*) FROM queen.durable_group WHERE tenant = stored.tenant AND queue = stored.name))
       * (SELECT count(*) FROM (SELECT FROM queen.durable_partition WHERE queue_id = stored.id LIMIT 50001) AS part) AS cost
     FROM queen.durable_queue AS stored WHERE id = ANY (queue_ids)
   )

@@ -9,7 +9,8 @@ use super::{classify, incompatible_schema};
 use crate::DbError;
 
 pub(super) const UNLOAD: &str = include_str!("unload.sql");
-pub(super) const LOAD: &str = include_str!("load.sql");
+pub(super) const LOAD: &str =
+    concat!(include_str!("load.sql"), include_str!("../migrations/matching_groups.sql"));
 
 /// The last row of its table `queen.migration`.
 const LAST_MIGRATION: i32 = 14;

@@ -1,8 +1,8 @@
 -- Up to $7 queues with a namespace ($2) and task ($3), either of which may be empty to match all,
 -- that follow task $5 and name $6. The first page also has the first pop of a group ($4) with that
--- selector, and whether that row has the patterns $8. With an equality on the task, the planner could
--- scan all of the tenant's names.
-SELECT d.since_us, d.excepted, coalesce(d.patterns @> $8::text[], false) AS has_patterns,
+-- selector, and whether that row has its mode and the patterns $8. With an equality on the task, the
+-- planner could scan all of the tenant's names.
+SELECT d.since_us, d.excepted, coalesce(d.patterns @> $8::text[] AND d.mode IS NOT NULL, false) AS is_recorded,
   coalesce(page.tasks, '{}') AS tasks, coalesce(page.names, '{}') AS names
 FROM (
   SELECT array_agg(task ORDER BY task, name) AS tasks, array_agg(name ORDER BY task, name) AS names

@@ -8,6 +8,11 @@ use crate::support::eventually_within;
 /// So high that a new term does not advance it.
 const NEXT_ID: i64 = (1 << 47) - 13;
 
+fn first_pop(namespace: &str, since_us: i64) -> NewDiscovery {
+    let options = GroupOptions { start: StartPosition::New, conflation: false };
+    NewDiscovery { selector: Selector::new(TENANT, namespace, "", "g"), since_us, options }
+}
+
 fn every_kind_of_row() -> WriteSet {
     let row =
         QueueRow { namespace: "n".into(), options: QueueOptions::implicit(), ..queue(10, "new") };
@@ -22,7 +27,7 @@ fn every_kind_of_row() -> WriteSet {
             start: StartPosition::New,
             created_us: 0,
         }],
-        discoveries: vec![(Selector::new(TENANT, "n", "", "g"), 77)],
+        discoveries: vec![first_pop("n", 77)],
         segments: vec![segment(11, 0, 5), segment(11, 5, 5)],
         cursors: [((12, 11), LEASED)].into(),
         dead_letters: vec![dead_letter(10, 11, 0)],
@@ -133,9 +138,7 @@ fn combinations_of_rows_leave_at_most_128_prepared_statements() {
         |writes, id| writes.removed_cursors = vec![(id, id)],
         |writes, id| writes.replayed_dead_letters = vec![id],
         |writes, id| writes.cursors = [((id, id), CursorState::default())].into(),
-        |writes, id| {
-            writes.discoveries = vec![(Selector::new(TENANT, &id.to_string(), "", "g"), 0)]
-        },
+        |writes, id| writes.discoveries = vec![first_pop(&id.to_string(), 0)],
     ];
     for combination in 0..1 << kinds.len() {
         let mut writes = WriteSet { clock_us: Some(START_US), ..WriteSet::default() };

@@ -1,7 +1,10 @@
 //! Writes a batch to standard output, and counts the lines that have left the pipe.
+//!
+//! A reader such as `head` takes the whole content of a pipe, and discards the lines that it does
+//! not need. So a line is written to a pipe only once that is empty.
 
-use std::io;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use rustix::event::PollFlags;
 use rustix::fs::{FileType, fstat};
@@ -11,7 +14,8 @@ use crate::signals::{Signals, poll_once};
 
 /// `PIPE_BUF`: a pipe that is ready accepts this much without blocking, and in one piece.
 const WRITE_BYTES_MAX: usize = 4_096;
-/// No event reports that a pipe is empty, so it is checked at intervals between these two.
+/// No event reports that a pipe is empty, so it is checked at intervals between these two. Until
+/// the shorter one has passed, it is checked without sleeping, which a fast reader would wait for.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_micros(50);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(20);
 
@@ -58,6 +62,9 @@ impl Lines {
     ) -> io::Result<()> {
         check()?;
         while self.written_bytes < self.text.len() {
+            if self.is_pipe && self.is_between_lines() && !self.wait_for_reader(deadline)? {
+                return Ok(());
+            }
             let timeout = deadline.saturating_duration_since(Instant::now());
             if timeout.is_zero() || !poll_once(io::stdout(), PollFlags::OUT, timeout)? {
                 return Ok(());
@@ -69,23 +76,42 @@ impl Lines {
                 Err(error) => return Err(error.into()),
             }
         }
-        self.wait_for_reader(deadline)
+        self.wait_for_reader(deadline).map(drop)
     }
 
-    /// A chunk ends with a line if possible, so that several commands can write to one pipe.
+    fn is_between_lines(&self) -> bool {
+        self.written_bytes == 0 || self.ends.binary_search(&self.written_bytes).is_ok()
+    }
+
+    /// A chunk ends with a line if possible, so that several commands can write to one output.
     fn next_chunk(&self) -> &[u8] {
         let rest = &self.text[self.written_bytes..];
         let chunk = &rest[..rest.len().min(WRITE_BYTES_MAX)];
-        chunk.iter().rposition(|&byte| byte == b'\n').map_or(chunk, |last| &chunk[..=last])
+        let is_newline = |&byte: &u8| byte == b'\n';
+        let last = if self.is_pipe {
+            chunk.iter().position(is_newline)
+        } else {
+            chunk.iter().rposition(is_newline)
+        };
+        last.map_or(chunk, |last| &chunk[..=last])
     }
 
-    /// Returns when the pipe is empty, or at `deadline`. Fails if the reader exits first.
-    fn wait_for_reader(&self, deadline: Instant) -> io::Result<()> {
+    /// Returns true when the pipe is empty, or false at `deadline`. Fails if the reader exits first.
+    fn wait_for_reader(&self, deadline: Instant) -> io::Result<bool> {
         let started = Instant::now();
-        while self.unread_bytes()? > 0 && Instant::now() < deadline {
-            check_open((started.elapsed() / 8).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX))?;
+        while self.unread_bytes()? > 0 {
+            let now = Instant::now();
+            if now >= deadline {
+                return Ok(false);
+            }
+            let waited = now - started;
+            if waited < CHECK_INTERVAL_MIN {
+                thread::yield_now();
+            } else {
+                check_open((waited / 8).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX))?;
+            }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// The number of whole lines that have been read. The output of another writer in the same

@@ -17,8 +17,8 @@ use super::signals::Signals;
 use super::{CliError, CliResult};
 
 const BATCH_MESSAGES: usize = 1_000;
-/// The time that the reader should need for a batch. A reader with its own buffer shows its rate
-/// one batch late, so a batch can take twice as long. That is still within the shortest lease, 1 s.
+/// The time that the reader should need for a batch. Even if it slows down, that is within the
+/// shortest lease, 1 s.
 const BATCH_TIME: Duration = Duration::from_millis(250);
 /// How often a batch that takes longer has its progress acknowledged and its lease checked.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,8 +29,7 @@ const SIGNAL_GRACE: Duration = Duration::from_secs(1);
 pub(super) fn run(client: &Client, args: &PopArgs, signals: &Signals) -> CliResult {
     let mut consumer = Consumer::new(client.options.clone(), args, signals);
     let mut left = args.count;
-    // Batches start small, because the reader's rate is unknown, and one such as `head` takes the
-    // whole content of the pipe.
+    // Batches start small, because the reader's rate is unknown.
     let mut batch = 1;
     while left > 0 {
         let messages = consumer.receive(left.min(batch))?;

@@ -1,7 +1,7 @@
 //! `queen pop` behind readers that are slow or exit early, and during outages.
 
 use std::collections::BTreeSet;
-use std::io::Read;
+use std::io::{BufRead, BufReader, Read};
 use std::process::Child;
 use std::time::Duration;
 
@@ -55,6 +55,24 @@ fn unread_lines_stay_in_the_queue() {
     }
 }
 
+/// The reader takes the whole content of the pipe each time, as `head` does.
+#[test]
+fn buffering_reader_takes_only_the_lines_that_it_needs() {
+    let database = Database::create();
+    let broker = on_database(&database).start();
+    let shell = Shell::at(&broker);
+    for queue in QUEUES {
+        shell.run(&[(&format!("push {queue} < {}", lines(0..2_000)), 0, "")]);
+        let mut pop = shell.spawn(&format!("pop {queue} -n 2000"));
+        let reader = BufReader::new(pop.stdout.take().unwrap());
+        let taken = String::from_iter(reader.lines().take(600).map(|line| line.unwrap() + "\n"));
+        assert_eq!(taken, lines(0..600));
+        assert!(pop.wait().unwrap().success());
+        let rest = shell.run(&[(&format!("pop {queue} -n 2000"), 0, "")]);
+        assert!(rest == lines(600..2_000), "{queue}: {} left", rest.lines().count());
+    }
+}
+
 #[test]
 fn signal_does_not_cut_a_long_line() {
     let broker = BrokerBuilder::any().start();
@@ -79,9 +97,12 @@ fn released_lines_do_not_become_dead_letters() {
     shell.run(&[("queue configure q maxDeliveries=1", 0, ""), (&push, 0, "")]);
     let mut pop = shell.spawn("pop q -n 100");
     // Stops within a batch, because the first message of one has always used a delivery.
-    let last_read = (100..200).find(|_| {
+    let last_read = (100..200).find(|&number| {
         wait_for_output(&pop);
-        let has_more = unread_bytes(&pop) > "100\n".len() as u64;
+        let depth = broker.plain_client().get("/api/v1/resources/queues/q/depth").expect(200);
+        let count = |field: &str| u32::try_from(depth[field].as_u64().unwrap()).unwrap();
+        let batch_end = 200 - (count("pending") - count("processing"));
+        let has_more = number + 1 < batch_end;
         read_line(&mut pop.stdout);
         has_more
     });

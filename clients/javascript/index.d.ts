@@ -233,7 +233,10 @@ export interface EphemeralJob<T = unknown> {
   readonly signal: AbortSignal;
 }
 
-/** A durable message, and the writes that are committed with its ack. A test can build one by hand. */
+/**
+ * A durable message, and the writes that are committed with its ack. A test can build one by hand. In Node.js,
+ * a write throws a `TypeError` inside the callback of a lock that the handler has taken, which would be released first.
+ */
 export interface Job<T = unknown> extends EphemeralJob<T>, Transaction {}
 export const Job: new <T>(payload: T, fields?: Partial<Omit<EphemeralJob, "payload">>) => Job<T>;
 

@@ -162,4 +162,5 @@ Object.assign(platform, {
   onStopSignal,
   isolate,
   currentScope: () => scopes.getStore(),
+  lockBlocks: new AsyncLocalStorage(),
 });

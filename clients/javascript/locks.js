@@ -5,6 +5,7 @@
 
 import { QueenError } from "./errors.js";
 import { isTransient } from "./http.js";
+import { runLockBlock } from "./lock_blocks.js";
 import { randomId } from "./platform.js";
 import { backoffMs, sleep, within } from "./timers.js";
 import { commit, writesOf } from "./transactions.js";
@@ -64,7 +65,8 @@ export class LockHolder {
       while (!grant) grant = await within(Infinity, acquired, [signal]);
       this.#throwIfLost();
       hasStarted = true;
-      result = await callback(this.#publicLock(grant));
+      const lock = this.#publicLock(grant);
+      result = await runLockBlock(this.#name, () => callback(lock));
     } catch (error) {
       // Node.js wraps the reason of a signal.
       const { aborted, reason } = this.#lost.signal;

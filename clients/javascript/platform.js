@@ -39,6 +39,8 @@ export const platform = {
   isolate: (callback, _scope) => callback(),
   /** Returns the `HandlerScope` of the running code. A browser cannot track it across an `await`. */
   currentScope: () => undefined,
+  /** @type {{ getStore(): any, run(store: unknown, callback: () => unknown): unknown }} For lock_blocks.js. */
+  lockBlocks: { getStore: () => undefined, run: (_store, callback) => callback() },
 };
 
 /** Returns 128 random bits in hexadecimal. */

@@ -3,6 +3,7 @@
 import { brand } from "./brands.js";
 import { QueenError } from "./errors.js";
 import { checkNames } from "./http.js";
+import { checkOutsideLocks, nextNumber } from "./lock_blocks.js";
 import { CALL_OPTIONS, DURATION, NUMBER, STRING, check, checkOptions } from "./options.js";
 import { toJson } from "./payloads.js";
 import { randomId } from "./platform.js";
@@ -127,6 +128,7 @@ export class Transaction {
   /** A worker freezes those of a job when its handler ends. */
   writes = [];
   #targets = new Set();
+  #number = nextNumber();
 
   push(queue, payload, options) {
     this.#add("push", { queue }, { payload, ...pushOptions(options) });
@@ -172,6 +174,7 @@ export class Transaction {
 
   #add(op, names, fields) {
     if (Object.isFrozen(this.writes)) throw new QueenError("closed", "write to a job before its handler returns");
+    if (this instanceof Job) checkOutsideLocks(this.#number);
     checkNames(names);
     const write = JSON.parse(toJson({ op, ...names, ...fields }));
     const target = targetOf(write);

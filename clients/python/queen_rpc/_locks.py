@@ -15,6 +15,7 @@ from uuid import uuid4
 
 from ._connection import LOCK_EXIT_TIMEOUT_S
 from ._http import API, RETRY_CODES, Request, name_text
+from ._lock_blocks import LockBlock
 from ._protocol import QueenError, clamp, fail, log
 from ._timers import backoff_s, with_timeout
 from ._transaction import Commit, Transaction, writes_of
@@ -77,6 +78,7 @@ class Lock:
 
     async def __aenter__(self) -> "Lock":
         await self._enter()
+        self._begin()
         self._block = asyncio.current_task()
         return self
 
@@ -104,8 +106,13 @@ class Lock:
             self._stop()
             raise
 
+    def _begin(self) -> None:
+        """Runs in the task or thread of the block, when that starts."""
+        self._extent = LockBlock(self._name)
+
     def _end(self) -> None:
         """Runs in the thread of the block, when that ends."""
+        self._extent.is_open = False
         self._is_lost = self.lost
         self._has_ended = True
 

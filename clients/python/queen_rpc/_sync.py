@@ -384,6 +384,7 @@ class SyncLock:
             limit = self._lock._wait + 2 * self._lock._timeout
             self._loop.run(self._lock._enter(), None if limit == inf else limit, stalled_code="outcome_unknown")
             self.token, self.slot = self._lock.token, self._lock.slot
+            self._lock._begin()
             return self
         except BaseException:  # An interruption can come after the lock has been acquired.
             self._loop.run_close(self._lock._leave(), 0)

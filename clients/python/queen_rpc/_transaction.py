@@ -8,6 +8,7 @@ from uuid import uuid4
 from zlib import crc32
 
 from ._http import API, Request, check_names, milliseconds, present
+from ._lock_blocks import check_outside_locks, next_number
 from ._protocol import QueenError, decode, encode
 
 Payload = TypeVar("Payload")
@@ -141,10 +142,18 @@ class EphemeralJob(Delivery[Payload]):
 
 @dataclass(eq=False)
 class Job(Delivery[Payload], Transaction):
-    """A message of a durable queue, and the writes that commit with its ack. A test can build one by hand."""
+    """A message of a durable queue, and the writes that commit with its ack. A test can build one by hand.
+
+    A write raises RuntimeError inside the block of a lock that the handler has taken, which would be released first.
+    """
 
     def __post_init__(self):
         Transaction.__init__(self)
+        self._number = next_number()
+
+    def _add(self, **write):
+        check_outside_locks(self._number)
+        super()._add(**write)
 
 
 def writes_of(transaction):

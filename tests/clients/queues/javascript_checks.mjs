@@ -156,6 +156,58 @@ const checks = {
     assert.throws(() => ended.push(queue, 2), { code: "closed" });
   },
 
+  async writeOfAJobFailsInsideALock(_client, queue) {
+    const errors = [];
+    const client = new Client(url, { onError: ({ cause }) => errors.push(cause) });
+    const options = { ...LONG, ttlMs: 3_600_000 };
+    const put = (target, key) => target.put(prefix, key, 1, { ttlMs: Infinity });
+    async function handler(job) {
+      put(job, "before");
+      const block = async (lock) => {
+        const transaction = new Transaction();
+        put(transaction, "guarded");
+        await lock.commit(transaction);
+        if (job.payload === "inside") put(job, "inside");
+      };
+      await client.kv.lock(queue, block, options);
+      put(job, "after");
+    }
+    await client.configure(queue, { retryLimit: 0 }, LONG);
+    for (const payload of ["inside", "outside"]) await client.push(queue, payload, { ...LONG, partition: "a" });
+    const runWorker = async () => {
+      await client.work(queue, handler, { concurrency: 1 });
+      await until(() => client.kv.get(prefix, "after", LONG));
+    };
+    await client.kv.lock(`${queue}.worker`, runWorker, options);
+    const values = await Promise.all(["inside", "before", "guarded"].map((key) => client.kv.get(prefix, key, LONG)));
+    assert.deepEqual(values, [undefined, 1, 1]);
+    assert.equal(errors.length, 1);
+    assert.match(errors[0].message, /lock\.commit.*job\.incr/);
+    await client.close();
+  },
+
+  async lockRejectsOnlyTheWritesThatItsCallbackEncloses(client, name) {
+    const job = new Job(null);
+    const [isHeld, mayEnd, hasEnded] = Array.from({ length: 3 }, () => Promise.withResolvers());
+    let late;
+    const block = async () => {
+      assert.throws(() => job.push(name, "inside"), TypeError);
+      new Job(null).push(name, "a younger job");
+      late = hasEnded.promise.then(() => job.push(name, "outlives the block"));
+      isHeld.resolve();
+      await mayEnd.promise;
+      throw new RangeError();
+    };
+    const holder = client.kv.lock(name, block, { ...LONG, ttlMs: 3_600_000 });
+    await Promise.race([isHeld.promise, holder]);
+    job.push(name, "beside");
+    mayEnd.resolve();
+    await assert.rejects(holder, RangeError);
+    hasEnded.resolve();
+    await late;
+    assert.equal(job.writes.length, 2);
+  },
+
   async streamThatAHandlerReturnsFailsItsJobAndIsClosed(_client, queue) {
     let stream, error;
     const client = new Client(url, { onError: ({ cause }) => (error ??= cause) });

@@ -4,12 +4,13 @@
 import { SharedAcks, ephemeralAck } from "./acks.js";
 import { ApplicationError, PermanentError, QueenError, closedError } from "./errors.js";
 import { RequestLimit, isOutage, segment } from "./http.js";
+import { Lease } from "./lease.js";
 import { checkReceived } from "./payloads.js";
 import { platform } from "./platform.js";
 import { describe, nameHandler } from "./service.js";
 import { SharedCommits } from "./shared_commits.js";
 import { discardStream, isStream } from "./streams.js";
-import { backoffMs, clampMs, sleep, waitWhile, within } from "./timers.js";
+import { backoffMs, sleep, waitWhile, within } from "./timers.js";
 import { Job, commit } from "./transactions.js";
 
 const POLL_MS = 5000;
@@ -275,29 +276,6 @@ const toAck = ({ transactionId, partitionId, leaseId, consumerGroup }) => ({
   consumerGroup,
 });
 
-/** The lease of one pop, which is extended until its batches have ended. */
-class Lease {
-  #batches;
-  #timer;
-  #controller = null;
-
-  /** `keep(signal)` extends it. Most leases end before that has to start. */
-  constructor(batches, intervalMs, keep) {
-    this.#batches = batches;
-    const start = () => {
-      this.#controller = new AbortController();
-      keep(this.#controller.signal).catch(() => {});
-    };
-    this.#timer = setTimeout(start, clampMs(intervalMs));
-  }
-
-  endBatch() {
-    if (--this.#batches) return;
-    clearTimeout(this.#timer);
-    this.#controller?.abort();
-  }
-}
-
 /** The messages that a pop has taken from one partition are a batch, which runs in order in one slot. */
 export class DurableWorker extends Worker {
   #leaseSeconds = Math.ceil((this.options.leaseMs ?? 30_000) / 1000);
@@ -321,8 +299,8 @@ export class DurableWorker extends Worker {
   #split(messages) {
     if (!messages.length) return [];
     const partitions = [...Map.groupBy(messages, ({ partitionId }) => partitionId).values()];
-    const keep = (signal) => this.#keepLease(messages[0].leaseId, signal);
-    const lease = new Lease(partitions.length, (1000 * this.#leaseSeconds) / 3, keep);
+    const keep = (lease, signal) => this.#keepLease(lease, signal);
+    const lease = new Lease(messages[0].leaseId, partitions.length, (1000 * this.#leaseSeconds) / 3, keep);
     return partitions.map((messages) => ({ messages, lease }));
   }
 
@@ -336,19 +314,31 @@ export class DurableWorker extends Worker {
     slot.freed.then(endBatch);
     while (batch) {
       lease = batch.lease;
-      batch = await this.#runBatch(slot, batch.messages).finally(endBatch);
+      batch = await this.#runBatch(slot, batch).finally(endBatch);
     }
   }
 
-  /** Returns a message and the rest of its batch to the queue, by default without spending a retry. */
+  /**
+   * Returns a message and the rest of its batch to the queue, by default without spending a retry.
+   * Resolves to whether the broker has accepted that.
+   */
   async release(message, failure = RETRY) {
     // This worker's last pop would receive them again.
     if (this.isStopping) await this.popping;
     const ack = { ...toAck(message), ...failure };
     // The broker counts a message that is returned on its own towards `maxDeliveries`.
-    if (failure === RETRY) return void (await this.#ack(ack, ack));
-    const [{ retryWindowMs = 0 }] = await this.#ack({ ...ack, defaultRetryLimit: RETRY_LIMIT });
+    if (failure === RETRY) return (await this.#ack(ack, ack))[0].success;
+    const [{ success, retryWindowMs = 0 }] = await this.#ack({ ...ack, defaultRetryLimit: RETRY_LIMIT });
     this.failures = retryWindowMs < LONG_RETRY_WINDOW_MS ? this.failures + 1 : 0;
+    return success;
+  }
+
+  /** A skip of the first message can leave the others leased, for as long as other batches extend the lease. */
+  async #releaseAll([first, ...rest], lease, failure) {
+    if ((await this.release(first, failure)) || !rest.length) return;
+    await this.#extend(lease);
+    const held = rest.filter((message) => lease.holds(message));
+    if (held.length) await this.#releaseAll(held, lease);
   }
 
   #ack(...acknowledgments) {
@@ -356,31 +346,35 @@ export class DurableWorker extends Worker {
   }
 
   /** Only the broker knows when a lease is lost, because leases can outlast an outage. */
-  async #keepLease(id, signal) {
-    const body = { seconds: this.#leaseSeconds };
-    const request = { body, signal, limit: this.#extensionLimit, isRepeated: () => true };
-    while ((await this.send("POST", `/api/v1/lease/${id}/extend`, request)).success) {
-      await sleep((1000 * this.#leaseSeconds) / 3, [signal]);
-    }
-    const reason = new QueenError("cancelled", "the lease of the job is lost");
-    for (const { message, controller } of this.slots) if (message.leaseId === id) controller.abort(reason);
+  async #keepLease(lease, signal) {
+    const options = { signal, limit: this.#extensionLimit, isRepeated: () => true };
+    while (await this.#extend(lease, {}, options)) await sleep((1000 * this.#leaseSeconds) / 3, [signal]);
+  }
+
+  /** Cancels the jobs that the lease has lost. Returns whether it still holds any. */
+  async #extend(lease, fields, options) {
+    const body = { seconds: this.#leaseSeconds, ...fields };
+    const { success, partitions } = await this.send("POST", `/api/v1/lease/${lease.id}/extend`, { body, ...options });
+    lease.update(partitions);
+    return success;
   }
 
   /** Returns the slot's next batch, if the last ack has popped one. */
-  async #runBatch(slot, messages) {
+  async #runBatch(slot, { messages, lease }) {
     const deadline = performance.now() + BATCH_TIME_MAX_MS;
     let continues = true;
-    for (const message of messages) {
+    for (const [index, message] of messages.entries()) {
+      const release = (failure) => this.#releaseAll(messages.slice(index), lease, failure);
       slot.message = message;
       slot.controller = new AbortController();
-      if (this.isStopping || !continues) return this.release(message);
+      if (this.isStopping || !continues || !lease.holds(message)) return release(RETRY);
       const { data, partition, transactionId: key, producerSub: subject } = message;
       // The broker counts the deliveries of only the first.
       const { deliveryAttempt: attempt = 1, expiredLeases = 0 } = message === messages[0] ? message : {};
       const job = new Job(data, { partition, key, attempt, subject, signal: slot.controller.signal });
-      const failure = await this.#attempt(job, slot, expiredLeases).finally(() => this.isolation.leave(job));
+      const failure = await this.#attempt(job, slot, lease, expiredLeases).finally(() => this.isolation.leave(job));
       if (job.signal.reason?.code === "cancelled") this.#reportLostLease(key);
-      if (failure) return this.release(message, failure);
+      if (failure) return release(failure);
       try {
         const { isAcked, nextBatch } = await this.#commit(job.writes, slot, message === messages.at(-1));
         this.failures = 0;
@@ -388,31 +382,31 @@ export class DurableWorker extends Worker {
         continues = isAcked && !job.signal.aborted && performance.now() < deadline;
       } catch (error) {
         // A temporary error ends a commit only when the worker closes.
-        return this.release(message, isTemporary(error) || job.signal.aborted ? RETRY : this.reportFailure(job, error));
+        return release(isTemporary(error) || job.signal.aborted ? RETRY : this.reportFailure(job, error));
       }
     }
   }
 
   /** Returns the job's failure, if any. A suspect runs alone. Meanwhile, other jobs are left to other clients. */
-  async #attempt(job, { message, controller }, expiredLeases) {
+  async #attempt(job, { message, controller }, lease, expiredLeases) {
     const isSuspect = expiredLeases >= SUSPECT_EXPIRED_LEASES;
     if (isSuspect) this.report("worker_lost", `${describeJob(job)} must run alone: its lease has expired repeatedly`);
     else if (this.isolation.suspects.size) return RETRY;
-    const givesUp = () => this.isStopping || job.signal.aborted;
+    const givesUp = () => this.isStopping || job.signal.aborted || !lease.holds(message);
     if (!(await this.isolation.enter(job, givesUp, isSuspect))) return RETRY;
     // A crash cannot be reported afterwards, so it is counted in advance.
-    if (isSuspect && !(await this.#setExpiredLeases(message, this.isolation.countCrash(job, expiredLeases))))
-      return RETRY;
+    if (isSuspect) await this.#setExpiredLeases(message, lease, this.isolation.countCrash(job, expiredLeases));
+    if (!lease.holds(message)) return RETRY;
+    lease.watch(message, controller);
     const failure = await this.runQueenHandler(job, controller);
+    lease.unwatch(message);
     Object.freeze(job.writes);
-    if (isSuspect) await this.#setExpiredLeases(message, 0);
+    if (isSuspect) await this.#setExpiredLeases(message, lease, 0);
     return failure;
   }
 
-  /** Returns false if the lease is lost. */
-  async #setExpiredLeases({ leaseId, partitionId }, count) {
-    const body = { seconds: this.#leaseSeconds, expiredLeases: { [partitionId]: count } };
-    return (await this.send("POST", `/api/v1/lease/${leaseId}/extend`, { body })).success;
+  #setExpiredLeases({ partitionId }, lease, count) {
+    return this.#extend(lease, { expiredLeases: { [partitionId]: count } });
   }
 
   /** Returns `isAcked`, which is false if the ack is rejected, and any `nextBatch`. Throws if the writes are rejected. */

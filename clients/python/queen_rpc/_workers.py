@@ -20,6 +20,7 @@ from ._acks import SharedAcks
 from ._handler import JobHandler, call_in_thread, check_concurrency
 from ._http import API, OUTAGE_CODES, Request, present, segment
 from ._job_threads import JobThreads
+from ._lease import Lease
 from ._members import CLOSE_TIMEOUT_S, Consumer
 from ._protocol import ApplicationError, PermanentError, QueenError, clamp, fail, log
 from ._service import describe, ends_process
@@ -73,6 +74,10 @@ def ephemeral_ack(message, status):
     return ack if status == "completed" else ack | {"attempts": message["attempts"]}
 
 
+def durable_ack(message):
+    return {name: message[name] for name in ("transactionId", "partitionId", "leaseId", "consumerGroup")}
+
+
 def describe_job(job):
     return f"job {job.key!r} (partition {job.partition!r}, attempt {job.attempt})"
 
@@ -80,32 +85,6 @@ def describe_job(job):
 def wake(future, _cause=None):
     if not future.done():
         future.set_result(None)
-
-
-class Lease:
-    """The lease of one pop, which is extended while a batch is inside its `with` block."""
-
-    def __init__(self, loop, interval_s, keep):
-        """`keep(lease)` is the coroutine that extends it. Most leases end before that has to start."""
-        self.is_lost = False
-        self._loop = loop
-        self._interval_s = interval_s
-        self._keep = keep
-        self._batches = 0
-        self._keeper = None  # A timer, and then a task.
-
-    def __enter__(self):
-        if not self._batches:
-            self._keeper = self._loop.call_later(self._interval_s, self._start_keeper)
-        self._batches += 1
-
-    def __exit__(self, *_exception):
-        self._batches -= 1
-        if not self._batches:
-            self._keeper.cancel()
-
-    def _start_keeper(self):
-        self._keeper = self._loop.create_task(self._keep(self))
 
 
 class Worker(Consumer):
@@ -129,7 +108,7 @@ class Worker(Consumer):
         self._threads = JobThreads(connection.loop, self._concurrency) if blocking else None
         self._batches = set()  # A task for each slot in use.
         self._slot_freed = connection.loop.create_future()
-        self._running = {}  # The jobs whose handler has not ended, each with a future that waits for it, and its lease.
+        self._running = {}  # The jobs whose handler has not ended, each with a future that waits for it.
         self._abandoned = connection.loop.create_future()  # Ends at the timeout of `close`.
         self._failures = 0  # Since the last job that succeeded.
         self._problems = {}  # The last problem of each request that is being repeated.
@@ -216,16 +195,18 @@ class Worker(Consumer):
             trace = None if isinstance(error, QueenError) else error
             log.warning("%r: cannot ack a job, which will run again: %s", self._queue, error, exc_info=trace)
 
-    async def _handle(self, job, lease=None):
-        """Returns the job's failure, or None. Cancels the job at its timeout, or if its lease is lost."""
+    async def _handle(self, job, lease=None, message=None):
+        """Returns the job's failure, or None. Cancels the job at its timeout, or if `lease` loses its `message`."""
         loop = self._connection.loop
         # This costs a fraction of `asyncio.wait`.
         ended = loop.create_future()
-        self._running[job] = ended, lease
+        self._running[job] = ended
         task = loop.create_task(self._call_handler(job))
         task.add_done_callback(partial(wake, ended))
         timer = self._timeout and loop.call_later(self._timeout, wake, ended)
-        if not (self._abandoned.done() or (lease and lease.is_lost)):
+        if lease:
+            lease.watch(message, partial(wake, ended))
+        if not self._abandoned.done():
             await ended
         if timer:
             timer.cancel()
@@ -233,7 +214,7 @@ class Worker(Consumer):
             failure = RETRY
         elif task.done():
             failure = task.result()
-        elif lease and lease.is_lost:
+        elif lease and not lease.holds(message):
             log.warning(LEASE_LOST, self._queue, job.key)
             failure = RETRY
         else:
@@ -307,7 +288,7 @@ class Worker(Consumer):
         if self._batches:
             log.warning("%r: close timed out; unfinished jobs: %d", self._queue, len(self._batches))
         self._abandoned.set_result(None)
-        for ended, _ in self._running.values():
+        for ended in self._running.values():
             wake(ended)
         await wait_while(lambda: self._batches, monotonic() + RELEASE_TIMEOUT_S)
         for task in self._batches:
@@ -392,7 +373,7 @@ class DurableWorker(Worker):
     def _split(self, messages):
         """Yields the messages of each partition, with their lease."""
         if messages:
-            lease = Lease(self._connection.loop, self._lease_s / 3, partial(self._keep_lease, messages[0]["leaseId"]))
+            lease = Lease(self._connection.loop, messages[0]["leaseId"], self._lease_s / 3, self._keep_lease)
             for _, batch in groupby(messages, itemgetter("partitionId")):
                 yield list(batch), lease
 
@@ -402,76 +383,70 @@ class DurableWorker(Worker):
             with lease:
                 batch = await self._run_batch(messages, lease)
 
-    async def _keep_lease(self, lease_id, lease):
+    async def _keep_lease(self, lease):
         """Returns when the lease is lost. Only the broker knows that, because leases can outlast an outage."""
         with suppress(QueenError):  # The client is closing.
-            while await self._extend(lease_id, lambda _: True):
+            while await self._extend(lease, lambda _: True):
                 await asyncio.sleep(self._lease_s / 3)
-        lease.is_lost = True
-        for ended, own_lease in self._running.values():
-            if own_lease is lease:
-                wake(ended)
+        lease.update({})
 
-    async def _extend(self, lease_id, should_repeat=is_temporary, **fields):
-        """Returns whether the lease is still held."""
+    async def _extend(self, lease, should_repeat=is_temporary, **fields):
+        """Cancels the jobs that the lease has lost. Returns whether it still holds any."""
         body = {"seconds": self._lease_s, **fields}
-        request = Request("POST", f"{API}/lease/{lease_id}/extend", body, is_idempotent=True)
-        return (await self._send(request, should_repeat, self._lease_request_limit))["success"]
+        request = Request("POST", f"{API}/lease/{lease.id}/extend", body, is_idempotent=True)
+        response = await self._send(request, should_repeat, self._lease_request_limit)
+        lease.update(response["partitions"])
+        return response["success"]
 
     async def _run_batch(self, messages, lease):
         """Returns the slot's next batch, if the last ack has popped one."""
         deadline, is_acked = monotonic() + BATCH_TIME_MAX_S, True
-        for message in messages:
-            ack = {name: message[name] for name in ("transactionId", "partitionId", "leaseId", "consumerGroup")}
-            if self._closing or lease.is_lost or not is_acked or monotonic() > deadline:
-                return await self._release(ack)
+        for index, message in enumerate(messages):
+            ack = durable_ack(message)
+            if self._closing or not lease.holds(message) or not is_acked or monotonic() > deadline:
+                return await self._release(messages[index:], lease)
             job = Job(message["data"], partition=message["partition"], key=ack["transactionId"])
             job.subject = message.get("producerSub")
             expired_leases = 0
             if message is messages[0]:  # The broker counts the deliveries of only this one.
                 job.attempt, expired_leases = message["deliveryAttempt"], message.get("expiredLeases", 0)
             try:
-                failure = await self._attempt(job, ack, lease, expired_leases)
+                failure = await self._attempt(job, message, lease, expired_leases)
             finally:
                 self._isolation.leave(job)
-            if failure is RETRY:
-                return await self._release(ack)
             if not failure:
                 try:
                     is_acked, next_batch = await self._commit(job.writes, ack, is_last=message is messages[-1])
                     self._failures = 0
                 except Exception as error:
                     if isinstance(error, QueenError) and is_temporary(error):  # The worker is closing.
-                        return await self._release(ack)
+                        return await self._release(messages[index:], lease)
                     failure = self._report_failure(job, error)
-            if failure:  # This also releases the rest of the batch.
-                return await self._fail(ack | failure)
+            if failure:
+                return await self._release(messages[index:], lease, failure)
         return next_batch
 
-    async def _attempt(self, job, ack, lease, expired_leases):
+    async def _attempt(self, job, message, lease, expired_leases):
         """Like `_handle`, but a suspect runs alone. Meanwhile, other jobs are left to other clients."""
         is_suspect = expired_leases >= SUSPECT_EXPIRED_LEASES
         if is_suspect:
             log.warning("%r: %s must run alone: its lease has expired repeatedly", self._queue, describe_job(job))
         elif self._isolation.suspects:
             return RETRY
-        if not await self._isolation.enter(job, lambda: self._closing or lease.is_lost, is_suspect):
+        if not await self._isolation.enter(job, lambda: self._closing or not lease.holds(message), is_suspect):
             return RETRY
         if not is_suspect:
-            return await self._handle(job, lease)
+            return await self._handle(job, lease, message)
         # A crash cannot be reported afterwards, so it is counted in advance.
-        if not await self._set_expired_leases(ack, self._isolation.count_crash(job, expired_leases)):
+        await self._set_expired_leases(message, lease, self._isolation.count_crash(job, expired_leases))
+        if not lease.holds(message):
             return RETRY
-        failure = await self._handle(job, lease)
-        await self._set_expired_leases(ack, 0)
+        failure = await self._handle(job, lease, message)
+        await self._set_expired_leases(message, lease, 0)
         return failure
 
-    async def _set_expired_leases(self, ack, count):
-        return await self._extend(ack["leaseId"], expiredLeases={ack["partitionId"]: count})
-
-    async def _fail(self, ack):
-        [result] = await self._ack([ack | {"defaultRetryLimit": RETRY_LIMIT}])
-        self._failures = self._failures + 1 if result.get("retryWindowMs", 0) < LONG_RETRY_WINDOW_MS else 0
+    async def _set_expired_leases(self, message, lease, count):
+        await self._extend(lease, expiredLeases={message["partitionId"]: count})
 
     async def _commit(self, writes, ack, is_last):
         """Returns whether the ack is accepted, and the next batch or None. Raises an error if the writes are rejected."""
@@ -515,12 +490,21 @@ class DurableWorker(Worker):
             for index, (_, is_last) in enumerate(completions)
         ]
 
-    async def _release(self, ack):
-        """Returns a message and the rest of its batch to the queue, without spending a retry."""
-        if self._closing:  # This worker's last pop would receive them again.
-            await asyncio.wait([self._task])
-        # The broker counts a message that is returned on its own towards `maxDeliveries`.
-        await self._ack([ack | RETRY] * 2)
+    async def _release(self, messages, lease, failure=RETRY):
+        """Returns the rest of a batch to the queue. The first message has the failure, which RETRY does not count."""
+        ack = durable_ack(messages[0]) | failure
+        if failure is RETRY:
+            if self._closing:  # This worker's last pop would receive them again.
+                await asyncio.wait([self._task])
+            # The broker counts a message that is returned on its own towards `maxDeliveries`.
+            result, _ = await self._ack([ack, ack])
+        else:
+            [result] = await self._ack([ack | {"defaultRetryLimit": RETRY_LIMIT}])
+            self._failures = self._failures + 1 if result.get("retryWindowMs", 0) < LONG_RETRY_WINDOW_MS else 0
+        # A skip of the first message can leave the others leased, for as long as other batches extend the lease.
+        if not result["success"] and len(messages) > 1 and await self._extend(lease):
+            if held := list(filter(lease.holds, messages[1:])):
+                await self._release(held, lease)
 
     async def _ack(self, acks):
         return await self._send(Request("POST", f"{API}/ack/batch", {"acknowledgments": acks}, is_idempotent=True))

@@ -261,22 +261,27 @@ fn encodes_ack_results() {
 
 #[test]
 fn encodes_lease_extension() {
-    let extended = |renewed, expires_us| {
-        response(Reply::Extended(Extended { lease_id: "l\"1".into(), renewed, expires_us }))
+    let extended = |partitions: &[(i64, i64)], expires_us| {
+        let partitions = partitions.iter().copied().collect();
+        response(Reply::Extended(Extended { lease_id: "l\"1".into(), partitions, expires_us }))
     };
-    let body = |success: bool, renewed: u32, time: Value| {
+    let body = |success: bool, renewed: u32, partitions: Value, time: Value| {
         json!({
             "leaseId": "l\"1",
             "success": success,
             "renewed": renewed,
+            "partitions": partitions,
             "newExpiresAt": time,
             "expiresAt": time,
             "lease_expires_at": time,
         })
     };
     let time = json!("1970-01-01T00:00:01.500Z");
-    assert_eq!(extended(2, Some(1_500_000)), (200, body(true, 2, time)));
-    assert_eq!(extended(0, None), (200, body(false, 0, Value::Null)));
+    assert_eq!(
+        extended(&[(7, 0), (9, 4)], Some(1_500_000)),
+        (200, body(true, 2, json!({"7": 0, "9": 4}), time))
+    );
+    assert_eq!(extended(&[], None), (200, body(false, 0, json!({}), Value::Null)));
 }
 
 #[test]

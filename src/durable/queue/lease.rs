@@ -28,10 +28,14 @@ impl Planner<'_> {
             self.move_cursor(cursor, CursorState { lease_until_us, expired_leases, ..state });
             lease_until_us
         });
+        let expires_us = deadlines.min();
+        let partitions = cursors
+            .iter()
+            .map(|&cursor| (cursor.partition.id, self.cache.cursor(cursor).committed));
         Ok(Extended {
             lease_id: extend.lease_id.clone(),
-            renewed: cursors.len() as u32,
-            expires_us: deadlines.min(),
+            partitions: partitions.collect(),
+            expires_us,
         })
     }
 

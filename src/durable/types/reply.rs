@@ -1,6 +1,7 @@
 //! The engine's replies to durable commands. The shard that owns the connection encodes them as
 //! JSON.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -205,8 +206,9 @@ pub enum AckError {
 pub struct Extended {
     /// Echoed from the request.
     pub(crate) lease_id: Box<str>,
-    /// Number of partitions whose lease was extended; 0 if the lease is unknown or expired.
-    pub(crate) renewed: u32,
+    /// By partition id, the first offset that the lease still holds. Empty if the lease is unknown
+    /// or expired.
+    pub(crate) partitions: BTreeMap<i64, i64>,
     /// The earliest new deadline, in Unix microseconds.
     pub(crate) expires_us: Option<i64>,
 }

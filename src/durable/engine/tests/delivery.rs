@@ -151,13 +151,13 @@ fn new_group_skips_existing_messages() {
     });
 }
 
-fn extend(engine: &mut Harness, lease_id: &str) -> u32 {
+fn extend(engine: &mut Harness, lease_id: &str) -> usize {
     match engine.call(Command::Extend(Extend {
         lease_id: lease_id.into(),
         seconds: 1_000,
         ..Extend::default()
     })) {
-        Ok(Reply::Extended(extended)) => extended.renewed,
+        Ok(Reply::Extended(extended)) => extended.partitions.len(),
         other => panic!("{other:?}"),
     }
 }

@@ -57,7 +57,9 @@ fn time_in_the_engine_does_not_count_against_a_lease() {
         assert!(
             matches!(engine.reply(ack), Ok(Reply::Acked(outcomes)) if outcomes[0].error.is_none())
         );
-        assert!(matches!(engine.reply(extend), Ok(Reply::Extended(Extended { renewed: 1, .. }))));
+        assert!(
+            matches!(engine.reply(extend), Ok(Reply::Extended(Extended { partitions, .. })) if partitions.len() == 1)
+        );
         assert_eq!(engine.pop(pop("q")), NOTHING);
     });
 }

@@ -129,7 +129,9 @@ fn foreign_leases_take_one_read_and_stay_valid() {
     engine.tenant = OTHER;
     let extend = Extend { lease_id: lease_id.to_string().into(), seconds: 1, ..Extend::default() };
     let reply = engine.call(Command::Extend(extend));
-    assert!(matches!(reply, Ok(Reply::Extended(Extended { renewed: 1, .. }))));
+    assert!(
+        matches!(reply, Ok(Reply::Extended(Extended { partitions, .. })) if partitions.len() == 1)
+    );
 }
 
 #[test]

@@ -51,7 +51,11 @@ pub fn extend(request: &Request<'_>) -> Result<Command, ApiError> {
 struct ExtendResponse<'a> {
     lease_id: &'a str,
     success: bool,
-    renewed: u32,
+    renewed: usize,
+    /// By partition id, the first offset that the lease still holds. A consumer should stop its
+    /// work on an earlier message, or on one of another partition.
+    #[schemars(with = "BTreeMap<String, i64>")]
+    partitions: &'a BTreeMap<i64, i64>,
     new_expires_at: Option<Timestamp>,
     expires_at: Option<Timestamp>,
     #[serde(rename = "lease_expires_at")]
@@ -62,8 +66,9 @@ pub(crate) fn response(extended: &Extended) -> JsonResponse {
     let deadline = extended.expires_us.map(Timestamp);
     JsonResponse::ok(&ExtendResponse {
         lease_id: &extended.lease_id,
-        success: extended.renewed > 0,
-        renewed: extended.renewed,
+        success: !extended.partitions.is_empty(),
+        renewed: extended.partitions.len(),
+        partitions: &extended.partitions,
         new_expires_at: deadline,
         expires_at: deadline,
         lease_expires_at: deadline,

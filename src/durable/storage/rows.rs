@@ -336,13 +336,6 @@ pub struct NewDiscovery {
     pub options: GroupOptions,
 }
 
-#[cfg(test)]
-impl Extend<NewDiscovery> for BTreeMap<Selector, i64> {
-    fn extend<I: IntoIterator<Item = NewDiscovery>>(&mut self, rows: I) {
-        self.extend(rows.into_iter().map(|row| (row.selector, row.since_us)));
-    }
-}
-
 /// A queue with the namespace and task that it is about to get.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct QueueLabels {

@@ -67,9 +67,7 @@ pub trait Store {
     fn load_matching_groups(
         &mut self,
         keys: &[QueueLabels],
-    ) -> Result<Vec<Option<Vec<MatchingGroup>>>, DbError> {
-        Ok(vec![Some(Vec::new()); keys.len()])
-    }
+    ) -> Result<Vec<Option<Vec<MatchingGroup>>>, DbError>;
 
     /// Reads the cursors of each group at most once, however many of the leases name it.
     fn find_leases(&mut self, keys: &[LeaseLookup]) -> Result<Vec<Vec<LeasedCursor>>, DbError>;

@@ -1,4 +1,4 @@
-//! Pops by namespace that match more queues than the engine keeps in their rotation.
+//! Pops by namespace: more queues than the engine keeps in their rotation, and queues that are new.
 
 use std::collections::BTreeSet;
 
@@ -80,6 +80,35 @@ fn loads_of_a_large_push_do_not_keep_long_polls_busy() {
         let items = (0..PUSHED_QUEUES).map(|n| item(&format!("n.{n}/p/second")));
         engine.call(Command::Push(items.collect())).unwrap();
         assert!(engine.outcomes.len() >= groups, "the pops receive the messages");
+    }
+}
+
+/// Each load reads before the batch that is planned while it runs, as with a real worker.
+#[test]
+fn queue_that_is_created_during_a_first_pop_gets_the_group() {
+    for (push_step, pop_step) in (0..9).flat_map(|push| (0..9).map(move |pop| (push, pop))) {
+        let mut engine = Harness::new(AMPLE_BYTES);
+        // The pop ends with this message, and so need not examine the new queue.
+        engine.push("n.old/p/a");
+        let mut running = Vec::new();
+        for step in 0..30 {
+            if step == pop_step {
+                engine.submit(Command::Pop(Pop { batch: 1, ..next_batch() }));
+            }
+            if step == push_step {
+                engine.submit(push("n.new/p/b"));
+            }
+            engine.run_batch();
+            std::mem::take(&mut running).into_iter().for_each(|job| engine.deliver(job));
+            for job in std::mem::take(&mut engine.jobs) {
+                running.push(job.run(Ok(&mut engine.store)));
+            }
+        }
+        assert_eq!(
+            (engine.outcomes.len(), engine.store.groups.len()),
+            (2, 2),
+            "{push_step} {pop_step}"
+        );
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) struct MemoryStore {
     partition_ids: BTreeMap<(i64, Arc<str>), i64>,
     /// By partition id and group id.
     pub(super) cursors: BTreeMap<(i64, i64), CursorState>,
-    discoveries: BTreeMap<Selector, i64>,
+    discoveries: BTreeMap<Selector, NewDiscovery>,
     spool_positions: BTreeMap<Uuid, u64>,
     last_dead_letter_id: i64,
     pub(super) kv: BTreeMap<StateKey, KvRow>,
@@ -81,7 +81,9 @@ impl MemoryStore {
             let row = self.partitions.remove(id).unwrap();
             self.partition_ids.remove(&(row.queue_id, row.name));
         }
-        self.discoveries.extend(writes.discoveries.clone());
+        for row in &writes.discoveries {
+            self.discoveries.entry(row.selector.clone()).or_insert_with(|| row.clone());
+        }
         self.spool_positions.extend(&writes.spool_positions);
         self.expired
             .extend(writes.expired_offsets.iter().map(|(&id, row)| (id, row.expired.clone())));
@@ -406,8 +408,25 @@ impl Store for MemoryStore {
             row: self
                 .discoveries
                 .get(selector)
-                .map(|&since_us| DiscoveryRow { since_us, excepted: Vec::new() }),
+                .map(|row| DiscoveryRow { since_us: row.since_us, excepted: Vec::new() }),
             queues,
+        })
+    }
+
+    fn load_matching_groups(
+        &mut self,
+        keys: &[QueueLabels],
+    ) -> DbResult<Vec<Option<Vec<MatchingGroup>>>> {
+        self.each(keys, |store, QueueLabels { queue, namespace, task }| {
+            let matching = store.discoveries.values().filter(|row| {
+                row.selector.tenant == queue.tenant
+                    && row.selector.selects(&queue.name, namespace, task)
+            });
+            Some(Vec::from_iter(matching.map(|row| MatchingGroup {
+                name: row.selector.group.clone(),
+                since_us: row.since_us,
+                options: row.options,
+            })))
         })
     }
 

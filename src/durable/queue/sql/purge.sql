@@ -6,7 +6,7 @@
 WITH owner AS (
   SELECT id FROM queen.durable_queue WHERE tenant = $1 AND name = $2
 ), groups AS MATERIALIZED (
-  SELECT id FROM queen.queue_groups($1, $2)
+  SELECT id FROM queen.durable_group WHERE tenant = $1 AND queue = $2
 ), target AS MATERIALIZED (
   SELECT part.id, newest.next_offset, backlog.pending AS backlog
   FROM queen.durable_partition AS part
@@ -42,7 +42,6 @@ WITH owner AS (
 ), moved AS (
   INSERT INTO queen.durable_cursor AS stored (group_id, partition_id, committed, batch_end)
   SELECT groups.id, target.id, target.next_offset, target.next_offset FROM groups CROSS JOIN target
-  WHERE groups.id <> 0
   ON CONFLICT (group_id, partition_id) DO UPDATE
   SET committed = excluded.committed, batch_end = excluded.batch_end,
       lease_id = NULL, lease_until_us = 0, held_until_us = 0, retries = 0, attempts = 0, isolated_end = 0,

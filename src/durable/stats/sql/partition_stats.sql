@@ -13,7 +13,8 @@ SELECT page.id, page.name, page.created_us,
        (SELECT count(*) FROM queen.dead_letter AS dead WHERE dead.partition_id = page.id) AS dead_letters
 FROM (
   SELECT queen.now_us() AS now_us, ARRAY(
-    SELECT grp.id FROM queen.queue_groups($1::uuid, $2::text) AS grp WHERE $3::text IS NULL OR grp.name = $3::text
+    SELECT grp.id FROM queen.durable_group AS grp
+    WHERE grp.tenant = $1::uuid AND grp.queue = $2::text AND ($3::text IS NULL OR grp.name = $3::text)
   ) AS groups, (SELECT queen.has_reservations(id) FROM queue) OFFSET 0
 ) AS clock
 CROSS JOIN (

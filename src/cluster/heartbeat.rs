@@ -22,8 +22,8 @@ use super::link_monitor::LinkMonitor;
 use super::spool_reports::SpoolReporter;
 use super::store::{ClusterStore, Commit, Report, Snapshot};
 use super::timing::{
-    FAILURE_TIMEOUT, HANDOVER_DELAY, HEARTBEAT_INTERVAL, LONE_HEARTBEAT_INTERVAL,
-    PEER_VIEW_INTERVAL, PROBE_TIMEOUT,
+    DRAIN_POLL_INTERVAL, FAILURE_TIMEOUT, HANDOVER_DELAY, HEARTBEAT_INTERVAL,
+    LONE_HEARTBEAT_INTERVAL, PEER_VIEW_INTERVAL, PROBE_TIMEOUT, SPOOL_HANDOVER_TIMEOUT,
 };
 use super::view::{BrokerInfo, SpoolReport, State, View};
 use super::{Cluster, JoinState, blocking, handshake};
@@ -38,9 +38,21 @@ pub struct HeartbeatConfig {
     /// The `host:port` for peers. By default it is derived from `listen_addr`.
     pub advertise_addr: Option<String>,
     pub uses_tls: bool,
-    pub engine_health: Box<dyn Fn() -> EngineHealth + Send>,
+    pub engine_health: HealthSource,
     /// Called before the shard cores see the new role.
-    pub on_role_change: Box<dyn Fn(LogGroup, Role) + Send>,
+    pub on_role_change: Box<dyn Fn(RoleChange) + Send>,
+    /// Called once a new view is in force, with the incarnations of the brokers that have become
+    /// unavailable.
+    pub on_view_change: Box<dyn Fn(Vec<String>) + Send>,
+}
+
+type HealthSource = Arc<dyn Fn() -> EngineHealth + Send + Sync>;
+
+pub struct RoleChange {
+    pub log_group: LogGroup,
+    pub role: Role,
+    /// The incarnations of the other brokers that a new leader can expect to hear from.
+    pub peers: Vec<String>,
 }
 
 /// The condition of this broker's durable engines, reported with each heartbeat.
@@ -52,12 +64,15 @@ pub struct EngineHealth {
     /// Why the engine cannot commit.
     pub error: Option<String>,
     pub spool_backlogs: Vec<SpoolBacklog>,
+    /// Whether a spool has yet to be announced to a leader, or can be replayed now.
+    pub has_spool_to_hand_over: bool,
 }
 
 /// Dropping the handle leaves the cluster and joins the thread.
 pub struct HeartbeatThread {
     thread: Option<JoinHandle<()>>,
     cluster: Arc<Cluster>,
+    engine_health: HealthSource,
     exiting: Arc<AtomicBool>,
 }
 
@@ -97,6 +112,7 @@ impl HeartbeatThread {
         };
         Ok(HeartbeatThread {
             cluster: Arc::clone(&heartbeat.config.cluster),
+            engine_health: Arc::clone(&heartbeat.config.engine_health),
             exiting: Arc::clone(&heartbeat.exiting),
             thread: Some(thread::Builder::new().name("heartbeat".into()).spawn(move || {
                 set_up();
@@ -126,13 +142,28 @@ impl HeartbeatThread {
             thread.thread().unpark();
         }
     }
+
+    /// Gives the engines time to pass their spools on, which later pushes would otherwise overtake.
+    fn wait_for_spools(&self) {
+        let deadline = *self.cluster.resigns_at.wait() + SPOOL_HANDOVER_TIMEOUT;
+        while Instant::now() < deadline
+            && self.cluster.assessment.load().placement.peers().next().is_some()
+            && self.cluster.state().heartbeat_error.is_none()
+            && (self.engine_health)().has_spool_to_hand_over
+        {
+            #[expect(clippy::disallowed_methods, reason = "polls the engines at shutdown")]
+            thread::sleep(DRAIN_POLL_INTERVAL);
+        }
+    }
 }
 
 impl Drop for HeartbeatThread {
     fn drop(&mut self) {
-        self.exiting.store(true, Ordering::Relaxed);
         self.resign();
+        self.wait_for_spools();
+        self.exiting.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
+            thread.thread().unpark();
             thread.join().expect("the heartbeat thread does not panic");
         }
     }
@@ -390,18 +421,46 @@ impl Heartbeat {
             ?roles,
             "cluster view changed"
         );
+        let peers = self.available_peers(&view);
+        let former = self.state.view.iter().flat_map(|former| &former.brokers);
+        let unavailable = former.map(|broker| &broker.incarnation).filter(|it| !peers.contains(it));
+        let unavailable = unavailable.cloned().collect();
         self.config.cluster.exclusion().set_view(view.placement.clone(), &view.excluded);
         self.monitor.apply(true);
         for (log_group, &role) in roles.iter().enumerate() {
             if role != self.state.role(log_group) {
-                (self.config.on_role_change)(log_group, role);
+                (self.config.on_role_change)(RoleChange { log_group, role, peers: peers.clone() });
             }
         }
         self.state.view = Some(Arc::new(view));
         self.state.roles = roles;
         self.state.leader_errors.clear();
         self.config.cluster.publish(&self.state);
+        (self.config.on_view_change)(unavailable);
         self.monitor_thread.thread().unpark();
+    }
+
+    /// The other brokers whose links work, for a `view` that is about to be adopted. They include an
+    /// evicted leader that this broker replaces, if it has only lost the database.
+    fn available_peers(&self, view: &View) -> Vec<String> {
+        let own = &self.config.cluster.incarnation;
+        let links = self.config.cluster.assessment.load_full();
+        let is_cut_off = |broker: &BrokerInfo| {
+            let is_with_us =
+                |pair: &[_; 2]| view.placement.local.is_some_and(|it| pair.contains(&it));
+            view.excluded.contains(&broker.number)
+                || links.unreachable.iter().any(|it| it.contains(&broker.number) && is_with_us(it))
+        };
+        let former_leaders = self.state.view.iter().flat_map(|former| &former.leaders);
+        let mut evicted = Vec::from_iter(former_leaders.filter_map(|(log_group, leader)| {
+            let is_replaced = view.leaders.get(log_group).is_some_and(|it| it.incarnation == *own);
+            (is_replaced && !view.brokers.contains(leader)).then_some(leader)
+        }));
+        evicted.sort_by_key(|broker| broker.number);
+        evicted.dedup();
+        evicted.retain(|it| !is_cut_off(it) && handshake::accepts_links(it, view, PROBE_TIMEOUT));
+        let brokers = view.brokers.iter().filter(|broker| !is_cut_off(broker)).chain(evicted);
+        brokers.map(|broker| broker.incarnation.clone()).filter(|it| it != own).collect()
     }
 
     fn advertised_address(&self, database: &ConnectOptions) -> String {

@@ -60,8 +60,10 @@ pub trait Host {
         None
     }
 
-    /// Returns the state of the spool for a push to the partitions with these hashes.
-    fn spool_state(&self, log_group: LogGroup, partitions: &[u64]) -> SpoolState;
+    /// Whether one of the partitions with these hashes may have a push that the leader does not know
+    /// of, in this broker's spool (the disk buffer for pushes that cannot be committed yet) or on its
+    /// way there.
+    fn has_unannounced_push(&self, log_group: LogGroup, partitions: &[u64]) -> bool;
 }
 
 /// The [`Host`]'s decoded form of an expensive request. It travels with the request within one
@@ -70,17 +72,6 @@ pub type Decoded = Option<Box<dyn std::any::Any + Send>>;
 
 /// The future returned by [`Host::prepare`].
 pub type Preparation = std::pin::Pin<Box<dyn Future<Output = Decoded>>>;
-
-/// The state of this broker's spool, the disk buffer for pushes that cannot be committed yet.
-/// Pushes on their way into the spool count as spooled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SpoolState {
-    Empty,
-    /// Earlier pushes await replay, and a new push must not overtake them.
-    Draining,
-    /// Like `Draining`, but an operator has paused pushes, so waiting for the replay is futile.
-    Paused,
-}
 
 /// Why a [`LeaderClient`](crate::LeaderClient) has no response for a request.
 #[derive(Debug)]

@@ -365,7 +365,7 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::{Decoded, Preparation, SpoolState};
+    use crate::{Decoded, Preparation};
     use queen_runtime::{IoChoice, Notify};
     use queen_types::{BufferBudgets, LogGroup, LogGroups, PeerSlot};
 
@@ -412,8 +412,8 @@ mod tests {
             BufferBudgets::default()
         }
 
-        fn spool_state(&self, _: LogGroup, _: &[u64]) -> SpoolState {
-            SpoolState::Empty
+        fn has_unannounced_push(&self, _: LogGroup, _: &[u64]) -> bool {
+            false
         }
     }
 

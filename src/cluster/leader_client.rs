@@ -31,11 +31,11 @@ use uuid::Uuid;
 use super::link::CHUNK_BYTES;
 use super::outbound::{ForwardOutcome, Outbound};
 use super::timing::{
-    HANDOVER_DELAY, LEADER_RECONNECT_INTERVAL_MS, REROUTE_TIMEOUT, RESEND_DELAY_MS, RETRY_INTERVAL,
-    SPOOL_DRAIN_TIMEOUT, STALL_TIMEOUT,
+    ANNOUNCEMENT_TIMEOUT, HANDOVER_DELAY, LEADER_RECONNECT_INTERVAL_MS, REROUTE_TIMEOUT,
+    RESEND_DELAY_MS, RETRY_INTERVAL, STALL_TIMEOUT,
 };
 use super::view::State;
-use super::{Cluster, Decoded, Host, LeaderError, NO_LEADER, PeerRequest, SpoolState};
+use super::{Cluster, Decoded, Host, LeaderError, NO_LEADER, PeerRequest};
 use queen_runtime::{self as runtime, Notify};
 use queen_types::limits::HALF_CLOSE_WINDOW_MS;
 use queen_types::{LogGroup, MonoTime, RequestId, Role, TenantId, TenantLedger};
@@ -418,18 +418,15 @@ impl LeaderClient {
         }
         let is_push = matches!(pending.kind, RequestKind::Push(_));
         let waited = now.since(pending.first_rejected_at.unwrap_or(pending.received_at));
-        if let RequestKind::Push(partitions) = &pending.kind {
-            match self.host.spool_state(self.log_group, partitions) {
-                SpoolState::Empty => {}
-                SpoolState::Draining
-                    if waited < SPOOL_DRAIN_TIMEOUT && self.degraded_reason().is_none() =>
-                {
-                    return Action::Wait;
-                }
-                SpoolState::Draining | SpoolState::Paused => return Action::ExecuteLocally,
-            }
-        }
         let is_stalled = self.link().is_some_and(|link| link.is_stalled(now));
+        if let RequestKind::Push(partitions) = &pending.kind
+            && self.host.has_unannounced_push(self.log_group, partitions)
+        {
+            let may_reach_leader =
+                (self.link().is_some() && !is_stalled) || self.degraded_reason().is_none();
+            let must_wait = may_reach_leader && waited < ANNOUNCEMENT_TIMEOUT;
+            return if must_wait { Action::Wait } else { Action::ExecuteLocally };
+        }
         pending.has_met_stall.update(|has_met_stall| has_met_stall || is_stalled);
         let timeout = if pending.has_met_stall.get() { STALL_TIMEOUT } else { REROUTE_TIMEOUT };
         // Without the database there is no election to wait for.
@@ -558,8 +555,8 @@ mod tests {
             BufferBudgets::default()
         }
 
-        fn spool_state(&self, _: LogGroup, _: &[u64]) -> SpoolState {
-            SpoolState::Empty
+        fn has_unannounced_push(&self, _: LogGroup, _: &[u64]) -> bool {
+            false
         }
     }
 

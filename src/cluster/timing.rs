@@ -23,8 +23,9 @@ pub(super) const OBSERVATION_GAP_MAX: Duration = Duration::from_secs(2);
 pub(super) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a broker without a database connection gets to prove that it is running.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often a broker without a database connection asks a peer for its view.
-pub(super) const PEER_VIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a broker without a database connection asks a peer for its view. If it was the leader,
+/// pushes at its successor wait until it has done so.
+pub(super) const PEER_VIEW_INTERVAL: Duration = HEARTBEAT_INTERVAL;
 
 const _: () = {
     assert!(
@@ -129,9 +130,9 @@ const _: () = {
 pub(super) const REROUTE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a request waits for a link that has stalled.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a push waits for the spool to drain. If every push were appended to it at once,
-/// the spool of a busy follower would never become empty.
-pub(super) const SPOOL_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long a push waits for the leader to learn of the spool. If every push were appended to it at
+/// once, the leader would never know all of a busy follower's.
+pub(super) const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often waiting requests are reconsidered.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay before a rejected request is sent again.
@@ -197,6 +198,8 @@ const _: () = {
 
 /// How long a stopping leader has to commit the pushes of its clients, whose new requests it holds.
 pub(super) const HANDOVER_DELAY: Duration = Duration::from_millis(250);
+/// How long after resigning a broker stays to announce its spool to the leader, and to replay it.
+pub(super) const SPOOL_HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long shutdown waits for peers to collect their responses and disconnect.
 pub(super) const DRAIN_TIMEOUT_MS: u64 = 3_000;
 pub(super) const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);

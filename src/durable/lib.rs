@@ -14,6 +14,7 @@ pub mod engine;
 pub mod meter;
 pub mod permissions;
 pub mod query;
+pub mod replay_order;
 pub mod status;
 pub mod types;
 

@@ -14,7 +14,7 @@ use super::disk_reserve::DiskReserve;
 use super::meter::{Meter, Traffic};
 use crate::last_writes::LastWrites;
 use crate::queue_meter::{QueueEvents, QueueMeter};
-use crate::types::tenant_hash;
+use crate::replay_order::{PartitionSet, ReplayOrder, tenant_hash};
 use queen_metrics::{LocalCounter, LocalHistogram, QueueTraffic, lock};
 use queen_postgres::ConnectionStatus;
 use queen_types::{LastingError, LogGroups, Policies, SpoolBacklog, TenantId};
@@ -65,14 +65,21 @@ impl<K: Eq + Hash> SharedCounts<K> {
     }
 }
 
-/// The partitions, by hash, in which a push must not overtake the spool. It may include others: all
+/// Bounds an announcement, which is repeated every second.
+const ANNOUNCED_PARTITIONS_MAX: usize = 16_384;
+
+/// The partitions, by hash, in which a push must not overtake a spool. It may include others: all
 /// of them while the spool is loaded, and all of a tenant that has more partitions than are tracked.
 ///
 /// Messages are identified by their ordinal, which counts from 0 in the order of replay.
 #[derive(Debug, Default)]
-pub struct SpooledPartitions(Mutex<PartitionIndex>);
+pub struct SpooledPartitions {
+    own: Mutex<PartitionIndex>,
+    /// Outdated unless this broker leads.
+    pub(crate) peers: ReplayOrder,
+}
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct PartitionIndex {
     /// The last message of each partition.
     last: HashMap<u64, u64>,
@@ -104,8 +111,13 @@ impl PartitionIndex {
 }
 
 impl SpooledPartitions {
-    pub fn contains_any(&self, partitions: &[u64]) -> bool {
-        let index = lock(&self.0);
+    pub(crate) fn contains_any(&self, partitions: &[u64]) -> bool {
+        self.own_contains_any(partitions) || self.peers.contains_any(partitions)
+    }
+
+    /// Considers only this broker's spool.
+    pub fn own_contains_any(&self, partitions: &[u64]) -> bool {
+        let index = lock(&self.own);
         let is_pending = |last: Option<&u64>| last.is_some_and(|&last| last >= index.replayed);
         partitions.iter().any(|partition| {
             index.is_loading
@@ -114,9 +126,23 @@ impl SpooledPartitions {
         })
     }
 
+    /// The partitions that this broker's spool has yet to replay.
+    pub(crate) fn pending(&self) -> PartitionSet {
+        let mut index = lock(&self.own).clone();
+        index.last.retain(|_, last| *last >= index.replayed);
+        index.last_untracked.retain(|_, last| *last >= index.replayed);
+        if index.last.len() > ANNOUNCED_PARTITIONS_MAX {
+            index.shrink_to(ANNOUNCED_PARTITIONS_MAX);
+        }
+        PartitionSet {
+            hashes: index.last.into_keys().collect(),
+            tenants: index.last_untracked.into_keys().collect(),
+        }
+    }
+
     /// Records a spooled message, and tracks at most `capacity` partitions.
     pub(crate) fn add(&self, partition: u64, ordinal: u64, capacity: usize) {
-        let index = &mut *lock(&self.0);
+        let index = &mut *lock(&self.own);
         if index.last.len() >= capacity {
             index.last.retain(|_, last| *last >= index.replayed);
             // Freeing less than half would make this pass too frequent.
@@ -128,15 +154,15 @@ impl SpooledPartitions {
     }
 
     pub(crate) fn set_replayed(&self, replayed: u64) {
-        lock(&self.0).replayed = replayed;
+        lock(&self.own).replayed = replayed;
     }
 
     pub(crate) fn set_loading(&self, is_loading: bool) {
-        lock(&self.0).is_loading = is_loading;
+        lock(&self.own).is_loading = is_loading;
     }
 
     pub(crate) fn clear(&self) {
-        let mut index = lock(&self.0);
+        let mut index = lock(&self.own);
         index.last = HashMap::new();
         index.last_untracked = HashMap::new();
     }
@@ -174,6 +200,7 @@ pub struct EngineStatus {
     spool_fault: ArcSwapOption<String>,
     /// With the term of the thread that has reported it.
     retention_error: ArcSwapOption<(i64, LastingError)>,
+    is_spool_announced: AtomicBool,
     spooled: AtomicU64,
     spooled_bytes: AtomicU64,
     spool_backlogs: Mutex<Vec<SpoolBacklog>>,
@@ -270,6 +297,43 @@ impl EngineStatus {
 
     pub(crate) fn set_spool_backlogs(&self, backlogs: Vec<SpoolBacklog>) {
         *lock(&self.spool_backlogs) = backlogs;
+    }
+
+    /// The other brokers' spools, if this broker leads.
+    pub fn replay_order(&self) -> &ReplayOrder {
+        &self.spooled_partitions.peers
+    }
+
+    /// Whether another broker leads and knows the current contents of the spool, or there is nothing
+    /// for it to know.
+    pub fn is_spool_announced(&self) -> bool {
+        self.is_spool_announced.load(Acquire)
+    }
+
+    pub(crate) fn set_spool_announced(&self, is_announced: bool) {
+        self.is_spool_announced.store(is_announced, Release);
+    }
+
+    /// Whether a stopping broker should stay, to announce or to replay its spool.
+    pub fn has_spool_to_hand_over(&self) -> bool {
+        let can_replay = !self.pauses().pushes && !lock(&self.spool_backlogs).is_empty();
+        can_replay || !self.is_spool_announced()
+    }
+
+    /// Names the spools that pushes wait for, if this broker leads and nothing else holds them back.
+    pub fn replay_wait(&self) -> Option<String> {
+        if self.term().is_none() || self.pauses().pushes {
+            return None;
+        }
+        let own = (!lock(&self.spool_backlogs).is_empty()).then(|| "the leader".to_owned());
+        let peers = self.replay_order().brokers().into_iter().map(|id| format!("broker {id}"));
+        let owners = Vec::from_iter(own.into_iter().chain(peers));
+        (!owners.is_empty()).then(|| {
+            format!(
+                "pushes to spooled partitions wait for the replay of the spool of {}",
+                owners.join(" and ")
+            )
+        })
     }
 
     /// Describes why the spool cannot be read or written, or a damaged file in it.

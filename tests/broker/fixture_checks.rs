@@ -85,8 +85,10 @@ fn broker_data_dirs_are_isolated_and_removed() {
         let items = json!({"items": [{"queue": "orders", "payload": 1}]});
         let pushed = broker.plain_client().post("/api/v1/push", &items).expect(201);
         assert_eq!(pushed[0]["status"], "buffered", "{}", broker.output());
-        assert!(broker.data_dir().join("spool/lock").exists());
     }
+    // The leader spools for both.
+    let has_spool = brokers.each_ref().map(|broker| broker.data_dir().join("spool/lock").exists());
+    assert_eq!(has_spool, [true, false]);
     let [first, second] = brokers;
     assert_ne!(first.data_dir(), second.data_dir());
     second.kill();

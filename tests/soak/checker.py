@@ -37,11 +37,11 @@ STALL_S = 45
 BROKEN_SHARE_MAX = 0.2
 BROKEN_WINDOW_CALLS = 250
 # The periods that excuse each anomaly of deploys.py. A planned stop excuses none.
-# A broker that joins takes over a log group, whose old leader spools its pushes and rejects other requests.
+# A broker that joins takes over a log group, whose old leader rejects requests other than pushes.
 FAULTS = {"kill", "cut", "isolate", "partition"}
 EXCUSES = {
     "lost": FAULTS,
-    "reordered": {*FAULTS, "join"},
+    "reordered": FAULTS,
     "error": {*FAULTS, "join"},
     "spin": set(),
     "repeated": set(),

@@ -19,6 +19,7 @@ const DURABLE_LAYERS: &[&str] = &[
     "storage",
     "meter queue_meter last_writes clock",
     "types failures",
+    "replay_order",
 ];
 
 /// The layers of `server`, likewise.

@@ -12,8 +12,8 @@ use crate::status::EngineStatus;
 use queen_postgres::{ActiveEndpoint, ConnectOptions, EmbeddedConfig, EmbeddedError, ServerRules};
 use queen_types::{LogGroup, LogGroups, ShutdownToken};
 
-/// Posts a spool replay to the leader and returns the response body. Blocks.
-pub(crate) type SendToLeader = Arc<dyn Fn(Bytes) -> Result<Bytes, String> + Send + Sync>;
+/// Posts a body to one route of the leader, and returns the response body. Blocks.
+pub type SendToLeader = Arc<dyn Fn(Bytes) -> Result<Bytes, String> + Send + Sync>;
 
 /// How the engine finds its PostgreSQL server.
 #[derive(Clone, Debug)]
@@ -34,7 +34,9 @@ pub struct EngineConfig {
     /// Identifies this run of the process.
     pub incarnation: String,
     pub leadership: Arc<Leadership>,
+    /// For the steps of a spool replay.
     pub send_to_leader: SendToLeader,
+    pub announce_to_leader: SendToLeader,
     pub status: Arc<EngineStatus>,
     pub settings: DurableSettings,
     pub key_guard: Arc<KeyGuard>,

@@ -87,6 +87,7 @@ pub(super) fn plan(
             return planner.fire_deferred_timers().map(|()| Planned::Done(None));
         }
         Command::Cancel { .. } | Command::EndWait { .. } => unreachable!("applied on arrival"),
+        Command::AnnounceSpool(_) => unreachable!("applied by the shard"),
     };
     Ok(Planned::Done(Some(reply)))
 }

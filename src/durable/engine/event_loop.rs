@@ -133,7 +133,7 @@ impl Engine {
     }
 
     fn can_serve_all(&self) -> bool {
-        self.can_serve() && self.replay.in_flight.is_none()
+        self.can_serve() && self.replay.in_flight.is_none() && !self.replay.holds_requests
     }
 
     /// Blocks until there is work. Returns `false` if the engine must exit.
@@ -146,6 +146,7 @@ impl Engine {
             select.recv(&self.wake);
             select.recv(self.config.leadership.changes());
             select.recv(&self.replay.responses.1);
+            self.responder.announcer.register_wakeup(&mut select);
             self.queue.register_wakeup(&mut select);
             if let Some(leader) = &self.leader {
                 deadline = deadline.min(leader.register_wakeups(&mut select));

@@ -11,6 +11,7 @@
 //! replies or spools, and `connect` manages the connection and the term. The engine knows nothing
 //! about HTTP or ephemeral queues.
 
+mod announcer;
 mod batch_policy;
 mod budget;
 mod config;
@@ -23,7 +24,6 @@ mod key_guard;
 mod leader;
 mod leadership;
 mod pacer;
-mod replay_order;
 mod request;
 mod request_queue;
 mod responder;
@@ -40,7 +40,7 @@ mod workers;
 
 pub use self::budget::InboxBudget;
 pub(crate) use self::budget::InboxCharge;
-pub use self::config::{DatabaseMode, EngineChannels, EngineConfig, StartupEvent};
+pub use self::config::{DatabaseMode, EngineChannels, EngineConfig, SendToLeader, StartupEvent};
 pub use self::event_loop::Engine;
 pub use self::key_guard::KeyGuard;
 pub use self::leadership::Leadership;

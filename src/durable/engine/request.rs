@@ -24,9 +24,6 @@ pub struct EngineRequest {
     pub slot: Option<Box<InboxCharge>>,
     /// The memory of a large request's items.
     pub memory: Option<Box<InboxCharge>>,
-    /// Whether its pushes are ordered with this broker's spool. Those of a forwarded request are
-    /// ordered with its sender's, except around a pause; see `replay_order`.
-    pub follows_spool: bool,
 }
 
 impl EngineRequest {
@@ -40,13 +37,12 @@ impl EngineRequest {
             sent_at: Instant::now(),
             slot: None,
             memory: None,
-            follows_spool: !request_id.is_forwarded(),
         }
     }
 
     /// Returns hashes of the partitions that the request pushes to, so that it can be ordered after
-    /// spooled pushes to them. Empty unless it [follows the spool](Self::follows_spool).
+    /// spooled pushes to them.
     pub(super) fn pushed_partitions(&self) -> Vec<u64> {
-        if self.follows_spool { self.command.pushed_partitions(self.tenant) } else { Vec::new() }
+        self.command.pushed_partitions(self.tenant)
     }
 }

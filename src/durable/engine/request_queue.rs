@@ -80,11 +80,6 @@ impl RequestQueue {
         self.requests.drain(..).collect()
     }
 
-    /// Orders the forwarded pushes with this broker's spool too.
-    pub(super) fn follow_spool(&mut self) {
-        self.requests.iter_mut().for_each(|request| request.follows_spool = true);
-    }
-
     pub(super) fn take_during_replay(&mut self, spooled: &SpooledPartitions) -> Vec<EngineRequest> {
         BatchPolicy::take_during_replay(&mut self.requests, spooled)
     }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::announcer::Announcer;
 use super::{EngineConfig, EngineRequest, KeyGuard, Leadership};
 use crate::disk_reserve::DISK_FULL;
 use crate::spool::spooler::{PushToSpool, Spooler};
@@ -20,6 +21,7 @@ pub(super) struct Responder {
     status: Arc<EngineStatus>,
     leadership: Arc<Leadership>,
     pub(super) spooler: Spooler,
+    pub(super) announcer: Announcer,
     key_guard: Arc<KeyGuard>,
     /// Pushes that will share the next spool fsync.
     buffered: Vec<EngineRequest>,
@@ -37,6 +39,7 @@ impl Responder {
             status: config.status.clone(),
             leadership: config.leadership.clone(),
             spooler,
+            announcer: Announcer::new(config),
             key_guard: config.key_guard.clone(),
             buffered: Vec::new(),
         }
@@ -48,29 +51,16 @@ impl Responder {
         }
     }
 
-    /// Handles a request that PostgreSQL could not serve: spools a push and rejects anything else.
-    /// Unless pushes are paused, a forwarded push is returned to its sender, whose spool keeps it in
-    /// order even if this broker fails.
-    pub(super) fn reject_or_spool(&mut self, request: EngineRequest, reason: &str) {
-        if request.request_id.is_forwarded()
-            && matches!(*request.command, Command::Push(_))
-            && !self.status.pauses().pushes
-        {
-            return self.send(request.request_id, Err(RequestError::NotLeader));
-        }
-        self.hold_back(request, reason);
-    }
-
-    /// Handles a request that must wait for the end of a pause or for the spool: spools a push and
-    /// rejects anything else. The leader also spools forwarded pushes, because only a single spool
+    /// Handles a request that must wait for PostgreSQL, the end of a pause or a spool: spools a push
+    /// and rejects anything else. The leader also spools forwarded pushes, because only a single spool
     /// keeps the order of a producer that alternates between brokers. If that spool is full, the
     /// push therefore fails instead of returning to its sender.
-    pub(super) fn hold_back(&mut self, request: EngineRequest, reason: &str) {
+    pub(super) fn reject_or_spool(&mut self, request: EngineRequest, reason: &str) {
         if request.request_id.is_forwarded() && self.leadership.role() != Role::Leader {
             return self.send(request.request_id, Err(RequestError::NotLeader));
         }
         if !matches!(*request.command, Command::Push(_)) {
-            return self.fail(request, reason.to_owned(), false);
+            return self.fail(request.request_id, reason.to_owned(), false);
         }
         if self.status.disk_reserve.is_full() {
             return self.reject_for_disk(request.request_id);
@@ -80,27 +70,23 @@ impl Responder {
 
     /// Rejects a request for lack of space. A spool would use the reserve, at once or when it is replayed.
     pub(super) fn reject_for_disk(&mut self, request_id: RequestId) {
-        let reason = DISK_FULL.to_owned();
-        self.send(
-            request_id,
-            Err(RequestError::DurableUnavailable { reason, outcome_unknown: false }),
-        );
+        self.fail(request_id, DISK_FULL.to_owned(), false);
     }
 
-    /// Handles a request that may have been committed. A local push is spooled, and replay stores
-    /// it at most once. A forwarded one is not, because its client's next push would overtake it.
+    /// Handles a request that may have been committed. A push is spooled, and replay stores it at most
+    /// once. A former leader leaves a forwarded one to its client, because it may be about to exit.
     pub(super) fn report_unknown(&mut self, request: EngineRequest, error: &DbError) {
-        self.fail(request, format!("{error}; the write may or may not have been committed"), true);
+        let may_spool =
+            !request.request_id.is_forwarded() || self.leadership.role() == Role::Leader;
+        if may_spool && matches!(*request.command, Command::Push(_)) {
+            return self.buffered.push(request);
+        }
+        let reason = format!("{error}; the write may or may not have been committed");
+        self.fail(request.request_id, reason, true);
     }
 
-    fn fail(&mut self, request: EngineRequest, reason: String, outcome_unknown: bool) {
-        match *request.command {
-            Command::Push(_) if !request.request_id.is_forwarded() => self.buffered.push(request),
-            _ => self.send(
-                request.request_id,
-                Err(RequestError::DurableUnavailable { reason, outcome_unknown }),
-            ),
-        }
+    fn fail(&mut self, request_id: RequestId, reason: String, outcome_unknown: bool) {
+        self.send(request_id, Err(RequestError::DurableUnavailable { reason, outcome_unknown }));
     }
 
     /// The partitions of the pushes that are about to be spooled.
@@ -132,12 +118,20 @@ impl Responder {
                 reason: format!("pushes cannot be committed now, and {reason}"),
                 outcome_unknown: push.items.iter().any(|item| item.planned_offset.is_some()),
             });
+            self.announcer.delay((request_id, result));
+        }
+        self.poll_announcer();
+    }
+
+    fn poll_announcer(&mut self) {
+        for (request_id, result) in self.announcer.poll(&mut self.spooler) {
             self.send(request_id, result);
         }
     }
 
     pub(super) fn flush(&mut self) {
         self.spool_buffered();
+        self.poll_announcer();
         self.status.set_spooled(self.spooler.size());
         self.status.set_spool_backlogs(self.spooler.backlogs());
         self.has_unsent = self.replies.flush();

@@ -77,13 +77,10 @@ impl Engine {
         let pauses_loaded = self.config.status.pauses_loaded();
         let pauses = self.config.status.pauses();
         let disk = &self.config.status.disk_reserve;
-        let now = Instant::now();
-        let awaits_peers = self.replay.order.update(pauses.pushes, now);
-        leader.scheduler.fires_timers = pauses_loaded
-            && !pauses.timer_firing
-            && !pauses.pushes
-            && !awaits_peers
-            && !disk.is_full();
+        let order = self.config.status.replay_order();
+        let awaits_peers = order.update(Instant::now());
+        leader.scheduler.fires_timers =
+            pauses_loaded && !pauses.timer_firing && !pauses.pushes && !disk.is_full();
         let cache = &mut leader.scheduler.cache;
         if pauses_loaded {
             cache.set_policies(self.config.status.policies());
@@ -98,15 +95,14 @@ impl Engine {
         // `InboxBudget` then provides the backpressure.
         let skips_queue = self.config.settings.has_tenancy && leader.scheduler.runnable() > 0;
         if pauses_loaded && (skips_queue || leader.scheduler.runnable() < RUNNABLE_MAX) {
-            let series = self.responder.spooler.oldest_series();
-            if self.replay.order.shares_spool(pauses.pushes || awaits_peers, series.is_some()) {
-                self.queue.follow_spool();
-            }
-            let is_replaying = series.is_some_and(|it| !self.replay.order.has_older(it, now))
-                && !pauses.pushes
-                && self.replay.retry_at.is_none()
-                && disk.admits_replay();
-            let requests = if is_replaying {
+            let has_own_replay =
+                self.responder.spooler.has_pending() && self.replay.retry_at.is_none();
+            let is_replaying =
+                (has_own_replay || awaits_peers) && !pauses.pushes && disk.admits_replay();
+            // Even in a pause, a push must not be spooled here while the previous leader spools too.
+            let holds_requests = is_replaying || (awaits_peers && order.is_incomplete());
+            self.replay.holds_requests = holds_requests;
+            let requests = if holds_requests {
                 self.queue.take_during_replay(&self.config.status.spooled_partitions)
             } else if skips_queue {
                 self.queue.take_all()
@@ -116,10 +112,10 @@ impl Engine {
             for request in requests {
                 self.submit(request, pauses, awaits_peers);
             }
-            if is_replaying {
+            if holds_requests {
                 // Only the requests that wait for the spool are left.
                 while let Some(request) = self.queue.take_overdue() {
-                    self.responder.hold_back(request, BEHIND_SPOOL);
+                    self.responder.reject_or_spool(request, BEHIND_SPOOL);
                 }
             }
         }
@@ -129,20 +125,18 @@ impl Engine {
         if let Command::ReplaySpool(step) = &*request.command
             && self.defers_step(step)
         {
-            return self.responder.hold_back(request, BEHIND_OTHER_SPOOL);
+            return self.responder.reject_or_spool(request, BEHIND_OTHER_SPOOL);
         }
         let leader = self.leader.as_mut().expect("checked by the caller");
         let status = &self.config.status;
         if !status.disk_reserve.admit(request.command.stored_bytes()) {
             self.responder.reject_for_disk(request.request_id);
         } else if pauses.pushes && request.command.pushes() {
-            self.responder.hold_back(request, PAUSED);
-        } else if awaits_peers && request.command.pushes() {
-            self.responder.hold_back(request, BEHIND_OTHER_SPOOL);
-        } else if self.responder.spooler.has_pending()
+            self.responder.reject_or_spool(request, PAUSED);
+        } else if (awaits_peers || self.responder.spooler.has_pending())
             && status.spooled_partitions.contains_any(&request.pushed_partitions())
         {
-            self.responder.hold_back(request, BEHIND_SPOOL);
+            self.responder.reject_or_spool(request, BEHIND_SPOOL);
         } else if pauses.pops && matches!(*request.command, Command::Pop(_)) {
             self.responder.send(request.request_id, Err(RequestError::PopsPaused));
         } else if let Err(error) = leader.admit(&request, pauses) {
@@ -175,7 +169,7 @@ impl Engine {
         let partitions = self.responder.buffered_partitions();
         if !partitions.is_empty() {
             for request in leader.scheduler.take_pushes(partitions) {
-                self.responder.hold_back(request, BEHIND_SPOOL);
+                self.responder.reject_or_spool(request, BEHIND_SPOOL);
             }
             self.responder.spool_buffered();
         }
@@ -221,13 +215,8 @@ impl Engine {
         }
         let is_replay = matches!(*request.command, Command::ReplaySpool(_));
         let is_own_replay = is_replay && request.request_id == RequestId::NONE;
-        if let Command::ReplaySpool(step) = &*request.command
-            && let RequestOutcome::Done(Some(Ok(Reply::SpoolReplayed(result)))) = &outcome
-            && matches!(result, SpoolReplayResult::Position(_))
-            && step.from != step.to
-        {
-            self.replay.order.extend(step.spool_id, Instant::now());
-        }
+        let is_forwarded_push =
+            request.request_id.is_forwarded() && matches!(*request.command, Command::Push(_));
         let result = match outcome {
             RequestOutcome::Done(None) => return,
             RequestOutcome::Done(Some(result)) => result,
@@ -241,6 +230,10 @@ impl Engine {
             }
             RequestOutcome::Failed(error) | RequestOutcome::Unknown(error) if is_own_replay => {
                 return self.finish_replay_step(Err(error.to_string()));
+            }
+            // Another broker has been elected, although this one may not know it yet.
+            RequestOutcome::Failed(DbError::Fenced) if is_forwarded_push => {
+                Err(RequestError::NotLeader)
             }
             RequestOutcome::Failed(error) => {
                 return self.responder.reject_or_spool(request, &error.to_string());

@@ -11,14 +11,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
-use uuid::Uuid;
 
 use super::Engine;
-use super::replay_order::ReplayOrder;
 use super::step_size::StepSize;
 use crate::spool::SpoolError;
 use crate::spool::api::{decode_result, encode_replay};
-use crate::types::{Command, SpoolReplay, SpoolReplayResult};
+use crate::types::{Command, SpoolEntry, SpoolReplay, SpoolReplayResult, partition_hash};
 use queen_types::Role;
 use queen_types::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
 
@@ -37,6 +35,8 @@ pub(super) struct ReplayProgress {
     pub(super) in_flight: Option<StepInFlight>,
     /// When to retry, if the last step failed.
     pub(super) retry_at: Option<Instant>,
+    /// When to try again a step that waits for another broker's spool.
+    deferred_until: Option<Instant>,
     /// Entries per step. Halved to isolate an entry that cannot be stored.
     step_entries: usize,
     step_size: StepSize,
@@ -45,9 +45,8 @@ pub(super) struct ReplayProgress {
     consecutive_rejections: u32,
     /// No entry can be stored, which degrades health until the operator intervenes.
     pub(super) is_stuck: bool,
-    pub(super) order: ReplayOrder,
-    /// The step in flight only tells the leader of the spool, and its result is ignored.
-    is_announcing: bool,
+    /// Requests stay in the queue, because they wait for a spool.
+    pub(super) holds_requests: bool,
     /// Responses from a remote leader.
     pub(super) responses: (Sender<Response>, Receiver<Response>),
 }
@@ -57,13 +56,13 @@ impl Default for ReplayProgress {
         ReplayProgress {
             in_flight: None,
             retry_at: None,
+            deferred_until: None,
             step_entries: SPOOL_READ_ENTRIES,
             step_size: StepSize::INITIAL,
             rejection: None,
             is_stuck: false,
             consecutive_rejections: 0,
-            order: ReplayOrder::default(),
-            is_announcing: false,
+            holds_requests: false,
             responses: bounded(1),
         }
     }
@@ -75,46 +74,39 @@ impl Engine {
         if let Ok(response) = self.replay.responses.1.try_recv() {
             self.finish_replay_step(response.and_then(|body| decode_result(&body)));
         }
-        let Some(series) = self.responder.spooler.oldest_series() else {
+        if !self.responder.spooler.has_pending() {
             return;
-        };
-        let now = Instant::now();
+        }
         let status = &self.config.status;
-        let is_paused = status.pauses().pushes;
         let has_turn = match self.leader {
-            Some(_) => !is_paused && !self.replay.order.has_older(series, now),
+            Some(_) => !status.replay_order().is_incomplete(),
             None => self.config.leadership.role() == Role::Follower,
         };
         let is_due = has_turn
             && self.replay.in_flight.is_none()
-            && self.replay.retry_at.is_none_or(|at| at <= now)
+            && self
+                .replay
+                .retry_at
+                .max(self.replay.deferred_until)
+                .is_none_or(|at| at <= Instant::now())
             && status.pauses_loaded()
+            && !status.pauses().pushes
             && status.disk_reserve.admits_replay();
-        if !is_due {
-            return;
-        }
-        let started = if is_paused { self.announce(series) } else { self.start_replay_step() };
-        if let Err(error) = started {
+        if is_due && let Err(error) = self.start_replay_step() {
             self.finish_replay_step(Err(error.to_string()));
         }
     }
 
-    /// Whether a follower's step must wait for an older spool; see [`ReplayOrder`].
-    pub(super) fn defers_step(&mut self, step: &SpoolReplay) -> bool {
-        let now = Instant::now();
-        let spooler = &mut self.responder.spooler;
-        if self.replay.order.observe(step.spool_id, self.config.status.pauses().pushes, now) {
-            tracing::warn!("another broker has a spool; pushes resume once it has been replayed");
-            // Otherwise the pushes that wait for that series could be replayed before it.
-            spooler.end_series();
-        }
-        let own = spooler.oldest_series().filter(|_| self.replay.retry_at.is_none());
-        step.from != step.to && self.replay.order.defers(step.spool_id, own, now)
-    }
-
-    fn announce(&mut self, series: Uuid) -> Result<(), SpoolError> {
-        self.replay.is_announcing = true;
-        self.send_step(SpoolReplay::empty(series))
+    /// Whether a step has a partition in common with an older spool; see [`crate::replay_order`].
+    pub(super) fn defers_step(&self, step: &SpoolReplay) -> bool {
+        let hash =
+            |entry: &SpoolEntry| partition_hash(entry.tenant, &entry.queue, &entry.partition);
+        let partitions = Vec::from_iter(step.entries.iter().map(hash));
+        let spooled = &self.config.status.spooled_partitions;
+        let is_own_older =
+            self.responder.spooler.oldest_series().is_some_and(|it| it < step.spool_id);
+        (is_own_older && spooled.own_contains_any(&partitions))
+            || spooled.peers.has_older(step.spool_id, &partitions)
     }
 
     fn start_replay_step(&mut self) -> Result<(), SpoolError> {
@@ -122,6 +114,10 @@ impl Engine {
         let step = spooler.next_step(self.replay.step_entries, self.replay.step_size.0);
         spooler.record_fault(&step);
         let step = SpoolReplay { rejection: self.replay.rejection.clone(), ..step? };
+        if self.leader.is_some() && self.defers_step(&step) {
+            self.replay.deferred_until = Some(Instant::now() + RETRY_INTERVAL);
+            return Ok(());
+        }
         self.send_step(step)
     }
 
@@ -147,10 +143,6 @@ impl Engine {
         let replay = &mut self.replay;
         let spooler = &mut self.responder.spooler;
         let step = replay.in_flight.take();
-        if std::mem::take(&mut replay.is_announcing) {
-            replay.retry_at = Some(Instant::now() + RETRY_INTERVAL);
-            return;
-        }
         let entries = step.as_ref().map_or(0, |step| step.entries);
         let rejection = replay.rejection.take();
         let handled = result.and_then(|result| match result {

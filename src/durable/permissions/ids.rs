@@ -68,6 +68,7 @@ pub(crate) fn check(planner: &mut Planner<'_>, command: &Command, scope: &Scope)
         | Command::Cancel { .. }
         | Command::EndWait { .. }
         | Command::ReplaySpool(_)
+        | Command::AnnounceSpool(_)
         | Command::Retention(_)
         | Command::Due(_)
         | Command::DeferredTimers => {}

@@ -68,6 +68,7 @@ fn check_names(command: &mut Command, scope: &Scope) -> Result<(), ScopeDenied> 
         | Command::Cancel { .. }
         | Command::EndWait { .. }
         | Command::ReplaySpool(_)
+        | Command::AnnounceSpool(_)
         | Command::Retention(_)
         | Command::Due(_)
         | Command::DeferredTimers => scope.permit_all(Durable, Manage),

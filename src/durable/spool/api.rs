@@ -4,16 +4,28 @@
 //! The body is the spool id, the replay positions before and after the entries and a byte for
 //! `needs_key`, followed by length-prefixed fields: the rejection reason (empty if none) and each
 //! entry. The response is a `SpoolReplayResult` as JSON.
+//!
+//! `POST /internal/v1/spool/announcement` takes a [`SpoolAnnouncement`] as JSON.
 
 use bytes::{Buf, BufMut, Bytes};
 use uuid::Uuid;
 
+use crate::replay_order::SpoolAnnouncement;
 use crate::types::{Command, SpoolEntry, SpoolReplay, SpoolReplayResult};
 use queen_api::{ApiError, Request};
 
 pub fn replay(request: &Request<'_>) -> Result<Command, ApiError> {
     let replay = decode_replay(request.body.text);
     replay.map(Command::ReplaySpool).ok_or_else(|| ApiError::bad_request("malformed spool replay"))
+}
+
+pub fn announce(request: &Request<'_>) -> Result<Command, ApiError> {
+    let spool = serde_json::from_slice(request.body.text);
+    spool.map(Command::AnnounceSpool).map_err(|_| ApiError::bad_request("malformed announcement"))
+}
+
+pub(crate) fn encode_announcement(announcement: &SpoolAnnouncement) -> Bytes {
+    serde_json::to_vec(announcement).expect("an announcement is valid JSON").into()
 }
 
 pub fn encode_replay(replay: &SpoolReplay) -> Bytes {

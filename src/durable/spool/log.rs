@@ -71,6 +71,8 @@ pub(crate) struct Spool {
     writer: Option<File>,
     /// Whether [`is_at`] recognized the writer when it was new. On some file systems it never does.
     is_writer_comparable: bool,
+    /// The identity that the next series must exceed.
+    predecessor: Uuid,
     /// The replay position of the oldest series, or `None` if it must be read from the database.
     position: Option<u64>,
     /// The ordinal of the next entry.
@@ -89,6 +91,19 @@ impl SpoolFile {
     }
 }
 
+/// A new identity. They are ordered by time, because the database keeps the positions of the
+/// greatest, and the leader replays the oldest first.
+fn identity_after(predecessor: Uuid) -> Uuid {
+    /// Those after the timestamp, which keep the identity unique.
+    const LOW_BITS: u128 = (1 << 80) - 1;
+    let identity = Uuid::now_v7();
+    if identity > predecessor {
+        return identity;
+    }
+    let next_ms = (predecessor.as_u128() | LOW_BITS).saturating_add(1) & !LOW_BITS;
+    Uuid::from_u128(next_ms | (identity.as_u128() & LOW_BITS))
+}
+
 impl Spool {
     /// Opens or creates the spool in `dir`, waiting up to `lock_timeout` for another broker to
     /// release it.
@@ -103,6 +118,7 @@ impl Spool {
             files: VecDeque::new(),
             writer: None,
             is_writer_comparable: false,
+            predecessor: Uuid::nil(),
             position: None,
             appended: 0,
             set_aside: [list(dir, DAMAGED_EXTENSION)?, list(dir, EXPIRED_EXTENSION)?].concat(),
@@ -294,15 +310,21 @@ impl Spool {
         self.writer = None;
     }
 
+    /// Makes the next entries follow `series` of another spool, whatever the clock of its broker says.
+    pub(crate) fn follow(&mut self, series: Uuid) {
+        self.predecessor = series;
+        if self.files.back().is_some_and(|last| last.name.identity <= series) {
+            self.end_series();
+        }
+    }
+
     /// The name of a file that would start with the next entry.
     fn next_name(&self) -> FileName {
         match self.files.back() {
             Some(last) if self.writer.is_some() => FileName { first: last.end, ..last.name },
             last => FileName {
                 series: last.map_or(1, |last| last.name.series.saturating_add(1)),
-                // Ordered by time, because the database keeps the positions of the greatest, and
-                // the leader replays the oldest first after a pause.
-                identity: Uuid::now_v7(),
+                identity: identity_after(self.predecessor),
                 first: 0,
             },
         }

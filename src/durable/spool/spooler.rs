@@ -295,7 +295,10 @@ impl Spooler {
             return Err(SpoolError::TooLarge);
         }
         let cipher = self.cipher.clone();
-        let first = self.open()?.append(entries, |identity, number, entry| SpoolEntry {
+        let predecessor = self.partitions.peers.newest_series();
+        let spool = self.open()?;
+        spool.follow(predecessor);
+        let first = spool.append(entries, |identity, number, entry| SpoolEntry {
             record: cipher.encrypt(location_of(identity, number, entry), entry.record.clone()),
             ..entry.clone()
         })?;
@@ -494,6 +497,22 @@ mod tests {
             panic!("the push was rejected");
         };
         outcomes[0].status
+    }
+
+    #[test]
+    fn pushes_follow_an_announced_series_from_a_clock_that_is_ahead() {
+        let dir = TempDir::new();
+        let mut broker = spooler(&dir);
+        assert!(broker.accept(&[push(10)])[0].is_ok());
+        let announced = Uuid::now_v7().as_u128() + (3_600_000 << 80);
+        let series = vec![announced];
+        let announcement = crate::replay_order::SpoolAnnouncement { series, ..Default::default() };
+        broker.partitions.peers.record(announcement, std::time::Instant::now());
+        for id in [11, 12] {
+            assert!(broker.accept(&[push(id)])[0].is_ok());
+        }
+        let series = broker.backlogs().into_iter().map(|it| (it.identity > announced, it.messages));
+        assert_eq!(Vec::from_iter(series), [(false, 1), (true, 2)]);
     }
 
     #[test]

@@ -2,7 +2,6 @@
 //! engine (the thread that executes them against PostgreSQL).
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,6 +12,7 @@ use super::{
     SpoolReplay, StreamClaim, TimerOp, Unblock,
 };
 use crate::admin::AdminOp;
+use crate::replay_order::{SpoolAnnouncement, partition_hash};
 use queen_auth::Pattern;
 use queen_types::{RequestId, TenantId};
 
@@ -68,6 +68,8 @@ pub enum Command {
     Admin(Arc<dyn AdminOp>),
     /// Stores messages from the spool, the disk buffer for pushes that could not be committed.
     ReplaySpool(SpoolReplay),
+    /// Tells the leader of another broker's spool. The shard applies it, as the engine may be blocked.
+    AnnounceSpool(Box<SpoolAnnouncement>),
     /// Reports the progress of the retention worker to the engine. Has no reply.
     Retention(RetentionStep),
     /// Processes rows whose time has come, such as timers and expired keys. Has no reply.
@@ -181,22 +183,6 @@ impl Command {
             .map(|(queue, partition)| partition_hash(tenant, queue, partition))
             .collect()
     }
-}
-
-/// Identifies a partition in the spool's bookkeeping, so that a push does not overtake spooled
-/// messages of the same partition. A collision only makes a push wait needlessly.
-pub(crate) fn partition_hash(tenant: TenantId, queue: &str, partition: &str) -> u64 {
-    let hasher = BuildHasherDefault::<DefaultHasher>::default();
-    (hasher.hash_one(tenant) << PARTITION_BITS)
-        | (hasher.hash_one((tenant, queue, partition)) >> (u64::BITS - PARTITION_BITS))
-}
-
-/// The bits of a [`partition_hash`] that depend on the names. The others depend only on the tenant.
-const PARTITION_BITS: u32 = 48;
-
-/// The part of a [`partition_hash`] that all partitions of a tenant have in common.
-pub(crate) fn tenant_hash(partition_hash: u64) -> u16 {
-    (partition_hash >> PARTITION_BITS) as u16
 }
 
 /// Creates a queue or updates its options.

@@ -16,10 +16,10 @@ mod timer;
 mod ttl;
 mod unblock;
 
+pub(crate) use crate::replay_order::partition_hash;
 pub use cancellation::Cancellation;
 pub(crate) use command::{
     Ack, AckStatus, Configure, Extend, PushItem, PushWarnings, Transaction, TransactionOp,
-    partition_hash, tenant_hash,
 };
 pub use command::{Command, Pop, PopTarget, QueueName, StartPosition};
 pub use deliveries::Deliveries;

@@ -11,7 +11,7 @@ use super::frame::WorkerReply;
 use super::in_flight::{PendingDurable, PendingRequest};
 use super::{Completion, Response, ShardCore, Submission};
 use crate::Status;
-use queen_api::ErrorEnvelope;
+use queen_api::{ErrorEnvelope, JsonResponse};
 use queen_auth::Scope;
 use queen_durable::api::DurableContext;
 use queen_durable::engine::EngineRequest;
@@ -47,7 +47,8 @@ impl ShardCore {
         self.durable_pushes[log_group] > 0
     }
 
-    /// Sends a durable command to the engine. Empty pushes and acks complete immediately.
+    /// Sends a durable command to the engine. Empty pushes and acks complete immediately, as do
+    /// the announcements of spools.
     ///
     /// # Panics
     /// If there is no engine.
@@ -58,18 +59,22 @@ impl ShardCore {
         mut command: Command,
         scope: Option<Arc<Scope>>,
     ) -> Submission<Response<'static>> {
+        let engine = self.engine.as_ref().expect("the engine is running");
         let context = DurableContext::of(&command);
         match &mut command {
             Command::Push(items) if items.is_empty() => {
                 return ready(DurableReply::Pushed(vec![]));
             }
             Command::Ack(acks) if acks.is_empty() => return ready(DurableReply::Acked(vec![])),
+            Command::AnnounceSpool(spool) => {
+                engine.announce(tenant, std::mem::take(&mut **spool));
+                return Submission::Ready(Response::Json(JsonResponse::ok(&())));
+            }
             // Long polls would delay shutdown.
             Command::Pop(pop) if self.stopping => pop.wait_ms = None,
             _ => {}
         }
         let is_long_poll = command.is_long_poll();
-        let engine = self.engine.as_ref().expect("the engine is running");
         let may_search = matches!(
             command,
             Command::Ack(_) | Command::AckAndPop { .. } | Command::Replay(_) | Command::Admin(_)

@@ -107,7 +107,8 @@ fn problem(broker: &BrokerView<'_>, state: &State) -> Option<String> {
         .or_else(|| engines().find_map(|engine| engine.spool_fault()))
         .or_else(|| engines().find_map(|engine| engine.clock.disagreement()))
         .or_else(|| engines().find_map(|engine| engine.retention_failure()))
-        .or_else(key_set);
+        .or_else(key_set)
+        .or_else(|| engines().find_map(|engine| engine.replay_wait()));
     join(first, broker.cluster.links_reason())
 }
 

@@ -50,15 +50,15 @@ fn spool_is_listed_until_it_is_replayed_elsewhere() {
 fn broker_lost_during_a_database_outage_is_listed() {
     let pair = Pair::start_on_dedicated_server();
     pair.database.server().stop();
-    wait_until_disconnected(&pair.follower);
-    assert_eq!(push(&pair.follower, 1), "buffered");
-    eventually("the leader has the report", || {
-        pair.leader.output().contains("another broker has spooled messages")
+    wait_until_disconnected(&pair.leader);
+    assert_eq!(push(&pair.leader, 1), "buffered");
+    eventually("the follower has the report", || {
+        pair.follower.output().contains("another broker has spooled messages")
     });
-    pair.follower.kill();
+    pair.leader.kill();
     pair.database.server().restart();
-    wait_for_departed(&pair.leader, &pair.follower, 1);
+    wait_for_departed(&pair.follower, &pair.leader, 1);
 
-    let _restarted = pair.follower.restart();
-    eventually("the entry disappears", || departed(&pair.leader) == json!([]));
+    let _restarted = pair.leader.restart();
+    eventually("the entry disappears", || departed(&pair.follower) == json!([]));
 }

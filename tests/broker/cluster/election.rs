@@ -182,7 +182,9 @@ fn requests_of_a_worker_get_429_during_a_database_outage() {
     pair.database.server().stop_immediately();
     for broker in [&pair.leader, &pair.follower] {
         eventually_within(WAIT_TIMEOUT, "the engine has noticed the outage", || {
-            broker.plain_client().post("/api/v1/ack", &ack).json()["code"] == "durable_unavailable"
+            // An ack would also fail with this code if only the load of its partition had failed.
+            let extended = broker.plain_client().post("/api/v1/lease/1/extend", &json!({}));
+            extended.json()["code"] == "durable_unavailable"
         });
         for (path, body, expected) in [
             ("ack", &ack, (429, None)),
@@ -210,12 +212,12 @@ fn database_outage_keeps_the_view_and_the_push_order() {
     wait_for_health(&pair.follower, "status", "degraded");
     assert_eq!(health(&pair.leader)["role"], "leader");
     assert_eq!(push(&pair.follower, 1), "buffered");
-    assert_eq!(health(&pair.follower)["buffered"], 1);
+    assert_eq!(health(&pair.leader)["buffered"], 1);
     assert_eq!(pair.follower.plain_client().get(POP).expect(503)["code"], "durable_unavailable");
 
     pair.database.server().restart();
     let mut last = 1;
-    eventually_within(WAIT_TIMEOUT, "pushes are forwarded again", || {
+    eventually_within(WAIT_TIMEOUT, "pushes are committed again", || {
         last += 1;
         push(&pair.follower, last) == "queued"
     });

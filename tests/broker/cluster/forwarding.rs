@@ -202,7 +202,7 @@ fn spool_is_replayed_through_a_leader_on_a_wildcard_address() {
 }
 
 #[test]
-fn forwarded_push_with_unknown_outcome_is_not_spooled() {
+fn forwarded_push_with_unknown_outcome_is_spooled_by_the_leader() {
     let pair = Pair::start();
     assert_eq!(push(&pair.follower, 0), "queued");
     pair.database.execute(
@@ -211,11 +211,12 @@ fn forwarded_push_with_unknown_outcome_is_not_spooled() {
          CREATE TRIGGER disconnect BEFORE INSERT ON queen.durable_segment FOR EACH ROW
          WHEN (position('marked' IN NEW.payload) > 0) EXECUTE FUNCTION public.disconnect()",
     );
-    let mut client = pair.follower.plain_client();
-    client.post(PUSH, &push_body("marked")).assert_error(503, "outcome_unknown");
-    for broker in [&pair.leader, &pair.follower] {
-        assert_eq!(health(broker).get("buffered"), None);
-    }
+    assert_eq!(push(&pair.follower, "marked"), "buffered");
+    assert_eq!(push(&pair.follower, 2), "buffered");
+    assert_eq!(health(&pair.follower).get("buffered"), None);
+    pair.database.execute("DROP TRIGGER disconnect ON queen.durable_segment");
+    wait_until_drained(&pair.leader);
+    assert_eq!(consume(&pair.leader), [json!(0), json!("marked"), json!(2)]);
 }
 
 #[test]
@@ -235,9 +236,7 @@ fn spool_delays_only_pushes_to_its_partitions() {
     pair.pause_pushes(false);
     let items = json!([{"queue": "other", "payload": 1}]);
     let transaction = json!({"operations": [{"type": "push", "items": items}]});
-    eventually_within(WAIT_TIMEOUT, "the leader stops waiting for the follower's spool", || {
-        pair.leader.plain_client().post("/api/v1/transaction", &transaction).status == 200
-    });
+    pair.leader.plain_client().post("/api/v1/transaction", &transaction).expect(200);
     for broker in brokers {
         fill_partitions(&mut broker.plain_client(), 0..1);
         assert_eq!(push(broker, 2), "buffered");

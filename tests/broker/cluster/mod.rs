@@ -16,6 +16,7 @@ mod pipelining;
 mod slow_database;
 mod slow_links;
 mod slow_names;
+mod spool_order;
 mod stalls;
 mod tls;
 

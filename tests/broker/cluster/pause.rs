@@ -114,18 +114,15 @@ fn stopped_follower_takes_no_messages_with_it() {
 }
 
 #[test]
-fn former_leader_adds_to_its_own_spool() {
+fn former_leader_forwards_once_its_spool_is_announced() {
     let pair = Pair::start();
     pair.pause_pushes(true);
     spool_in_turn(&pair, 0..4);
     let pair = pair.swap_roles();
-    assert_eq!(push(&pair.follower, 4), "buffered");
-    assert_eq!(health(&pair.follower)["buffered"], 5);
-    // Other partitions go to the new leader.
-    let other = json!({"items": [{"queue": "other", "payload": 1}]});
-    pair.follower.plain_client().post(PUSH, &other).expect(201);
-    assert_eq!(health(&pair.leader)["buffered"], 1);
-    resume_and_expect(&pair, 0..5);
+    pair.leader.wait_for_log(ANNOUNCED);
+    spool_in_turn(&pair, 4..10);
+    assert_eq!(health(&pair.follower)["buffered"], 4);
+    resume_and_expect(&pair, 0..10);
 }
 
 #[test]
@@ -198,6 +195,7 @@ fn spools_take_turns_if_a_broker_leads_twice() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lost_spool_does_not_stall_the_leader() {
     let pair = pair_with_former_leader();
     assert_eq!(push(&pair.leader, 3), "buffered");

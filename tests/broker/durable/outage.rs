@@ -442,18 +442,18 @@ fn full_spool_rejects_new_pushes() {
 #[test]
 #[ignore = "slow"]
 fn message_over_the_default_body_limit_is_replayed() {
-    let env = Deployment::start_on(Server::start().database());
-    let data_dir = DataDir::empty();
-    let follower = builder(&env.database, &data_dir).set("QUEEN_MAX_BODY_BYTES", 128 << 20).start();
-    wait_until_formed(&[&env.broker, &follower]);
-    wait_until_drained(&follower);
-    env.database.server().stop_immediately();
-    [&env.broker, &follower].into_iter().for_each(wait_until_disconnected);
+    let (database, data_dir) = (Database::create(), DataDir::empty());
+    let first = builder(&database, &data_dir).set("QUEEN_MAX_BODY_BYTES", 128 << 20).start();
+    set_maintenance(&first, PUSH_MAINTENANCE, true);
     let payload = "x".repeat(81 << 20);
     let body = format!(r#"{{"items":[{{"queue":"large","payload":"{payload}"}}]}}"#);
-    let pushed = follower.plain_client().post_raw("/api/v1/push", body.as_bytes()).expect(201);
+    let pushed = first.plain_client().post_raw("/api/v1/push", body.as_bytes()).expect(201);
     assert_eq!(pushed[0]["status"], "buffered");
-    env.database.server().restart();
+    first.terminate();
+    let env = Deployment::start_on(database);
+    let follower = first.restart();
+    wait_until_formed(&[&env.broker, &follower]);
+    set_maintenance(&env.broker, PUSH_MAINTENANCE, false);
     wait_until_drained(&follower);
     let sql = "SELECT count(*) FROM queen.durable_segment WHERE length(payload) > 81 << 20";
     assert_eq!(env.database.client().query_one(sql, &[]).unwrap().get::<_, i64>(0), 1);
@@ -468,8 +468,8 @@ fn replay_pauses_after_repeated_rejections() {
         env.push(&format!("poison-{number}"));
     }
     set_maintenance(&env.broker, PUSH_MAINTENANCE, false);
-    eventually_within(WAIT_TIMEOUT, "health is degraded", || {
-        env.broker.plain_client().get("/health").json()["status"] == "degraded"
+    eventually_within(WAIT_TIMEOUT, "health names the rejection", || {
+        env.broker.plain_client().get("/health").text().contains("no_poison")
     });
     env.database.execute("ALTER TABLE queen.durable_segment DROP CONSTRAINT no_poison");
     wait_until_drained(&env.broker);

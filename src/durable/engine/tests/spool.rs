@@ -61,7 +61,7 @@ fn hash(partition: &str) -> u64 {
     partition_hash(TenantId::DEFAULT, "q", partition)
 }
 
-/// Requests 1 and 2 share a partition with `a`, directly or not. The others are independent of it.
+/// Requests 1, 2 and 5 share a partition with `a`, directly or not. The others are independent of it.
 fn mixed_requests() -> [EngineRequest; 5] {
     [
         (request_id(1), push("a/1 b/1")),
@@ -83,8 +83,8 @@ fn only_pushes_behind_the_spool_wait_for_replay() {
     let spooled = SpooledPartitions::default();
     spooled.add(hash("a"), 0, 1);
     let batch = BatchPolicy::take_during_replay(&mut queue, &spooled);
-    assert_eq!(numbers(batch), [3, 4, 5]);
-    assert_eq!(numbers(queue), [1, 2]);
+    assert_eq!(numbers(batch), [3, 4]);
+    assert_eq!(numbers(queue), [1, 2, 5]);
 }
 
 #[test]
@@ -98,9 +98,11 @@ fn pushes_that_share_a_partition_leave_the_scheduler_together() {
             engine.run_batch();
         }
         let taken = engine.scheduler.take_pushes(vec![hash("a")]);
-        assert_eq!(numbers(taken), [1, 2]);
+        let mut taken = numbers(taken);
+        taken.sort_unstable();
+        assert_eq!(taken, [1, 2, 5]);
         engine.run();
-        assert_eq!(Vec::from_iter(engine.outcomes.into_keys()), [3, 4, 5]);
+        assert_eq!(Vec::from_iter(engine.outcomes.into_keys()), [3, 4]);
     }
 }
 

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 
 use super::database::server_rules;
 use super::{Shared, os_error};
+use crate::Status;
 use crate::lifecycle::fatal::Fatal;
 use crate::status::Database;
-use queen_cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread};
+use queen_cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread, RoleChange};
 use queen_config::Config;
 use queen_messaging::WORKER_GRACE_MS;
 use queen_types::{Placement, Role};
@@ -31,15 +32,19 @@ pub(super) fn join(
     listen_addr: SocketAddr,
 ) -> Result<HeartbeatThread, Fatal> {
     let status = Arc::clone(&shared.status);
-    let engine_health = Box::new(move || EngineHealth {
-        silence: status.engine_silence(),
-        is_database_up: status.get().database == Database::Connected,
-        error: status.engine_connection().error.clone(),
-        spool_backlogs: status.engines.iter().flat_map(|engine| engine.spool_backlogs()).collect(),
-    });
-    let leaderships = shared.leaderships.clone();
-    let on_role_change = Box::new(move |log_group: usize, role| {
+    let engine_health = Arc::new(move || engine_health(&status));
+    let (leaderships, engines) = (shared.leaderships.clone(), shared.status.engines.clone());
+    let on_role_change = Box::new(move |RoleChange { log_group, role, peers }| {
+        // A former leader keeps what it knows, because its engine may be planning a last batch.
+        if role == Role::Leader {
+            engines[log_group].replay_order().reset(&peers, Instant::now());
+        }
         leaderships[log_group].set_role(role);
+    });
+    let (leaderships, engines) = (shared.leaderships.clone(), shared.status.engines.clone());
+    let on_view_change = Box::new(move |unavailable: Vec<String>| {
+        engines.iter().for_each(|engine| engine.replay_order().on_departure(&unavailable));
+        leaderships.iter().for_each(|leadership| leadership.on_view_change());
     });
     let messaging = Arc::clone(&shared.messaging);
     let status = Arc::clone(&shared.status);
@@ -63,6 +68,7 @@ pub(super) fn join(
         uses_tls: config.server.tls.is_some(),
         engine_health,
         on_role_change,
+        on_view_change,
     };
     let cpus = config.server.engine_cpus.clone();
     let pin = move || queen_affinity::pin_current_thread(&cpus);
@@ -84,4 +90,16 @@ pub(super) fn join(
         thread::sleep(JOIN_POLL_INTERVAL);
     }
     Ok(heartbeat)
+}
+
+fn engine_health(status: &Status) -> EngineHealth {
+    let engines = || status.engines.iter();
+    EngineHealth {
+        silence: status.engine_silence(),
+        is_database_up: status.get().database == Database::Connected,
+        error: (status.engine_connection().error.clone())
+            .or_else(|| engines().find_map(|engine| engine.replay_wait())),
+        spool_backlogs: engines().flat_map(|engine| engine.spool_backlogs()).collect(),
+        has_spool_to_hand_over: engines().any(|engine| engine.has_spool_to_hand_over()),
+    }
 }

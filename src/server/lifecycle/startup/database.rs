@@ -6,7 +6,7 @@ use std::sync::Arc;
 use queen_config::{Config, DatabaseChoice};
 
 use queen_durable::engine::{
-    CacheLimits, DatabaseMode, DurableSettings, EngineConfig, InboxBudget,
+    CacheLimits, DatabaseMode, DurableSettings, EngineConfig, InboxBudget, SendToLeader,
 };
 use queen_durable::query::{QueryConfig, QueryPool};
 use queen_durable::retention::config::RetentionConfig;
@@ -16,7 +16,8 @@ use crate::EngineHandle;
 use crate::lifecycle::engine_thread::{EngineParts, EngineThread};
 use crate::lifecycle::fatal::Fatal;
 use crate::lifecycle::worker_sink::WorkerSink;
-use crate::request::forwarding::replay_at_leader;
+use crate::request::forwarding::post_to_leader;
+use crate::routing::routes::{SPOOL_ANNOUNCEMENT_PATH, SPOOL_REPLAY_PATH};
 use queen_affinity::spawn_pinned;
 use queen_durable::types::StartPosition;
 use queen_postgres::{
@@ -131,7 +132,10 @@ fn engine_configs(
     let key_guard = Arc::new(key_guard(config));
     let engine = |(log_group, spool): (usize, SpoolConfig)| {
         spool.report_state(&shared.status.engines[log_group]);
-        let cluster = Arc::clone(&shared.cluster);
+        let post = |path: &'static str| -> SendToLeader {
+            let cluster = Arc::clone(&shared.cluster);
+            Arc::new(move |body| post_to_leader(&cluster, log_group, path, &body))
+        };
         let endpoint = Arc::clone(&shared.endpoint);
         let (database, endpoint) = match log_group {
             0 => (database.clone(), endpoint),
@@ -144,7 +148,8 @@ fn engine_configs(
             rules: server_rules(config),
             incarnation: shared.cluster.incarnation.clone(),
             leadership: Arc::clone(&shared.leaderships[log_group]),
-            send_to_leader: Arc::new(move |body| replay_at_leader(&cluster, log_group, &body)),
+            send_to_leader: post(SPOOL_REPLAY_PATH),
+            announce_to_leader: post(SPOOL_ANNOUNCEMENT_PATH),
             status: Arc::clone(&shared.status.engines[log_group]),
             settings: durable_settings(config, shared, log_group),
             key_guard: Arc::clone(&key_guard),

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use crate::durable::fixture::Queue;
 use crate::support::eventually;
+use crate::tenant::{assert_fields, column};
 
 #[track_caller]
 fn purge(queue: &Queue) -> u64 {
@@ -118,6 +119,69 @@ fn later_expiry_is_distinct_from_a_purge() {
     queue.post("push", &json!({"items": [item(3_600_000), item(1), item(3_600_000)]})).expect(201);
     eventually("one message expires", || statuses(&queue) == ["pending", "expired", "pending"]);
     expect_counts(&queue, [5, 2, 1, 2]);
+}
+
+#[test]
+fn no_read_returns_a_purged_payload() {
+    let queue = Queue::configured(json!({}));
+    queue.push("a", &[0, 1]);
+    let message = &queue.pop("g", "batch=1")[0];
+    let trace = json!({
+        "transactionId": message["transactionId"], "partitionId": message["partitionId"],
+        "consumerGroup": "g", "traceNames": [queue.name], "data": {},
+    });
+    queue.post("traces", &trace).expect(201);
+    let traced = || {
+        let found = queue.get(&format!("traces/by-name/{}", queue.name)).expect(200);
+        found["traces"][0]["message_payload"].clone()
+    };
+    assert_eq!(traced(), 0);
+    purge(&queue);
+    queue.push("a", &[2]);
+
+    let read = |path, entry: Value| {
+        queue.post(path, &json!({"entries": [entry]})).expect(200)["entries"][0].take()
+    };
+    let fetch =
+        |offset| read("fetch", json!({"queue": queue.name, "partition": "a", "offset": offset}));
+    for offset in [0, 1] {
+        let expected = json!({"records": [], "logStartOffset": 2, "error": "OFFSET_OUT_OF_RANGE"});
+        assert_fields(&fetch(offset), expected);
+    }
+    assert_fields(&fetch(2), json!({"records": [{"payload": 2}]}));
+    let changed = read("partitions/changed", json!({"queue": queue.name}));
+    assert_fields(&changed, json!({"partitions": [{"logStart": 2, "lastOffset": 2}]}));
+    assert_eq!(traced(), Value::Null);
+}
+
+#[test]
+fn rewound_group_cannot_show_or_dead_letter_a_purged_message() {
+    let queue = Queue::configured(json!({}));
+    queue.push("a", &[0, 1]);
+    let leased = queue.pop("g", "batch=2");
+    purge(&queue);
+    queue.push("a", &[2]);
+    let group = queue.group_path("g");
+    queue.post(&format!("{group}/seek"), &json!({"offset": 0})).expect(200);
+    assert_eq!(queue.get(&group).expect(200)["blocking"]["data"], 2);
+    let ack = json!({
+        "transactionId": "0", "partitionId": leased[0]["partitionId"], "consumerGroup": "g",
+        "status": "dlq",
+    });
+    queue.post("ack", &ack).expect(200);
+    queue
+        .post(
+            &format!("{group}/skip"),
+            &json!({"partitionId": leased[0]["partitionId"], "offset": 0}),
+        )
+        .expect(409);
+    queue.post("configure", &json!({"queue": queue.name, "options": {"ttlMs": 1}})).expect(200);
+    let dead_letters = || {
+        let listing = queue.get(&format!("dlq?queue={}", queue.name)).expect(200);
+        column(&listing["messages"], "data")
+    };
+    eventually("the new message expires", || !dead_letters().is_empty());
+    assert_eq!(dead_letters(), [2]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
--- Lists a queue's partitions by name.
+-- Lists a queue's partitions by name. Their ranges start after the purged messages.
 -- $1 queue id, $2 after name, $3 written since (us), $4 limit
-SELECT stored.name, stored.id, oldest.first_offset, newest.next_offset AS next_offset,
+SELECT stored.name, stored.id, greatest(oldest.first_offset, stored.purged_before) AS first_offset, newest.next_offset,
        coalesce(newest.stored_us, stored.created_us) AS written_us
 FROM queen.durable_partition AS stored
 LEFT JOIN LATERAL (

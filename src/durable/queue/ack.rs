@@ -156,6 +156,12 @@ impl Planner<'_> {
                 let conflated = self.count_conflated(cursor, &settled);
                 let before = self.cache.cursor(cursor);
                 let mut counts = count_outcomes(&before, &own, &settled);
+                if let Some(expired) = &self.cache.partition(cursor.partition).expired {
+                    // A lease can span messages that had expired and were not delivered.
+                    let passed = before.committed..settled.state.committed;
+                    let skipped = expired.count_settled(cursor.group_id, passed);
+                    counts.completed = counts.completed.saturating_sub(skipped as u64);
+                }
                 if self.is_conflated(cursor) {
                     // The other settled messages were skipped.
                     counts.completed = counts.completed.min(u64::from(counts.failed == 0));

@@ -74,6 +74,13 @@ impl ExpiredOffsets {
         pairs.filter(move |pair| pair.1 == group_id).map(|pair| pair.0)
     }
 
+    /// Counts the offsets in `range` that have expired, and are not deferred for the group.
+    pub(crate) fn count_settled(&self, group_id: i64, range: Range<i64>) -> i64 {
+        let head_end = self.before.min(range.end).max(range.start);
+        let holes = self.holes_from(head_end) - self.holes_from(range.end.max(head_end));
+        head_end - range.start + holes - self.deferred_for(group_id, range).count() as i64
+    }
+
     /// Records that a deferred message has ended for the group.
     pub(crate) fn resolve(&mut self, offset: i64, group_id: i64) {
         self.deferred.remove(&(offset, group_id));

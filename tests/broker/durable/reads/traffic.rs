@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::durable::fixture::{Queue, WAIT_TIMEOUT};
+use crate::durable::fixture::{Fixture, Queue, WAIT_TIMEOUT};
 use crate::support::{encode, eventually_within};
 
 #[track_caller]
@@ -68,4 +68,26 @@ fn message_is_either_a_dead_letter_or_dropped() {
     wait_for_counts(&evicting, &[("pushed", 2), ("deadLetters", 1), ("dropped", 0)]);
     wait_for_counts(&limited, &[("popped", 2), ("deadLetters", 1), ("dropped", 0)]);
     wait_for_counts(&discarding, &[("deadLetters", 0), ("dropped", 1)]);
+}
+
+#[test]
+fn expired_message_within_a_batch_is_not_counted_as_completed() {
+    let fixture = std::sync::Arc::new(Fixture::start());
+    let queue = Queue::on(fixture.clone(), json!({}));
+    let item = |ttl_ms| json!({"queue": queue.name, "payload": 1, "ttlMs": ttl_ms});
+    let items = [3_600_000, 1, 3_600_000].map(item);
+    queue.post("push", &json!({"items": items})).expect(201);
+    eventually_within(WAIT_TIMEOUT, "one message expires", || {
+        queue.get("dlq").expect(200)["total"] == 1
+    });
+    assert_eq!(queue.ack_all("g"), 2);
+    let mut completed = 0;
+    eventually_within(WAIT_TIMEOUT, "the acks are counted", || {
+        let text = fixture.broker.metrics();
+        let samples = text.lines().filter(|line| line.starts_with("queen_queue_completed_total"));
+        let own = samples.filter(|line| line.contains(&queue.name));
+        completed = own.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum();
+        completed > 0
+    });
+    assert_eq!(completed, 2);
 }

@@ -99,6 +99,7 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
     let progress = output::progress("{spinner} {human_pos} dead letters", 0);
     let verb = if counter == "replayed" { "Replayed" } else { "Deleted" };
     let summary = |total| format!("{verb} {} of {queue}", output::count(total, "dead letter"));
+    let mut orphaned = 0;
     // Process only the dead letters that exist now. Otherwise, messages that fail again would be
     // replayed forever.
     if let Some(to) = dead_letters_end(client, &queue)? {
@@ -113,6 +114,7 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
             }
             let response = response?;
             progress.inc(response[counter].as_u64().unwrap_or(0));
+            orphaned = response["orphaned"].as_u64().unwrap_or(0);
             if response["more"] != true || response[counter] == 0 {
                 break;
             }
@@ -120,7 +122,18 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
     }
     let total = progress.position();
     drop(progress);
-    output::result(&client.options, &json!({counter: total}), &format!("{}.", summary(total)))
+    let mut counts = json!({counter: total});
+    let mut sentence = format!("{}.", summary(total));
+    if counter == "replayed" {
+        counts["orphaned"] = orphaned.into();
+    }
+    if orphaned > 0 {
+        sentence += &format!(
+            " Left {} of deleted groups; create a group again to replay its own.",
+            output::count(orphaned, "dead letter")
+        );
+    }
+    output::result(&client.options, &counts, &sentence)
 }
 
 /// Returns the time 1 ms after the queue's newest dead letter failed, or `None` if it has none.

@@ -93,6 +93,29 @@ class FormChecks(Checks):
         self.close()
         assert [row["partition"] for row in self.api("dlq")["messages"]] == ["later"]
 
+    def check_dead_letters_of_a_deleted_group(self) -> None:
+        self.dead_letter("shop", "p", 2)
+        self.api("consumer-groups/__QUEUE_MODE__/queues/shop", method="DELETE")
+        message = self.api("pop/queue/shop?consumerGroup=billing&subscriptionMode=all&batch=1")["messages"][0]
+        ack = {key: message[key] for key in ["transactionId", "partitionId", "leaseId", "consumerGroup"]}
+        self.api("ack", {**ack, "status": "dlq"})
+        self.visit("durable/shop/Dead letters", "3 dead letters")
+        self.open("Replay all")
+        expect(self.dialog).to_contain_text("Deleted groups have 2 dead letters, which will stay")
+        self.submit("Replayed 1 of 1")
+        self.close()
+        expect(self.rows).to_have_count(2)
+        self.open("Replay")
+        expect(self.dialog).to_contain_text("Every group of the queue will receive this message")
+        self.close()
+        self.rows.first.get_by_role("checkbox").check()
+        self.open("Replay selected")
+        expect(self.dialog).to_contain_text("Deleted groups have 1 dead letter, which will stay")
+        self.submit("Replayed 0 of 0")
+        self.close()
+        assert self.api("dlq?queue=shop")["total"] == 2
+        self.delete("durable", "shop")
+
     def check_stop(self):
         self.open("Replay all")
         held = []

@@ -1,6 +1,7 @@
 //! Plans replays, which move dead letters back into a queue. A worker first reads the dead letters.
 //! Each is then appended like an ordinary push, and deleted in the same commit. The new message is
-//! reserved for the group that failed, if its queue still has that group.
+//! reserved for the group that failed. If that group has been deleted, the dead letter is *orphaned*:
+//! a bulk replay leaves it, and a single one reaches all groups.
 //!
 //! `engine::dispatch` calls [`Planner::replay_dead_letters`], and again once the worker has read
 //! them. The reply is sent after the batch has committed.
@@ -37,9 +38,17 @@ impl Planner<'_> {
                 Ok(StepOutcome::resume(|_, scratch| scratch.dead_letters = Some(page)))
             }));
         };
+        // The worker has left the orphans out of a bulk replay, but a group may have been deleted since.
+        let are_orphaned = collect_all(page.rows.iter().map(|entry| self.is_orphaned(entry)))?;
+        let mut orphaned = page.orphaned;
         let mut readable = Vec::new();
         let mut errors = Vec::new();
-        for mut entry in page.rows {
+        for (mut entry, is_orphaned) in page.rows.into_iter().zip(are_orphaned) {
+            if is_orphaned && matches!(replay, Replay::Matching(_)) {
+                orphaned += 1;
+                continue;
+            }
+            entry.has_group &= !is_orphaned;
             if let Replay::ById { queue, partition, .. } = replay {
                 entry.has_group &= queue.as_ref().is_none_or(|name| *name == entry.queue);
                 entry.queue = queue.clone().unwrap_or(entry.queue);
@@ -82,10 +91,19 @@ impl Planner<'_> {
                     moved,
                     duplicates: count - moved,
                     unreadable: errors.len() as u64,
+                    orphaned,
                     more,
                 })
             }
         }))
+    }
+
+    fn is_orphaned(&mut self, entry: &StoredDeadLetter) -> Plan<bool> {
+        if !entry.has_group {
+            return Ok(false);
+        }
+        let queue = self.queue(&entry.queue)?;
+        Ok(self.group(queue, &entry.group)?.is_none())
     }
 
     /// Keeps the first entries that fit in each queue, and adds the queues that take none to `full`.
@@ -134,12 +152,6 @@ impl Planner<'_> {
         &mut self,
         mut entries: Vec<(StoredDeadLetter, Record)>,
     ) -> Plan<Result<Vec<Replayed>, RequestError>> {
-        collect_all(entries.iter_mut().filter(|(entry, _)| entry.has_group).map(|(entry, _)| {
-            let queue = self.queue(&entry.queue)?;
-            entry.has_group = self.group(queue, &entry.group)?.is_some();
-            Ok(())
-        }))?;
-        let covered_ids = remove_covered(&mut entries);
         // A pop ends before a message of another group, so those of one group are put together. Each
         // group still receives its messages in the order of their dead letters.
         for reserved in entries.chunk_by_mut(|(a, _), (b, _)| a.has_group && b.has_group) {
@@ -181,7 +193,6 @@ impl Planner<'_> {
             }
             self.batch.writes.replayed_dead_letters.push(entry.id);
         }
-        self.batch.writes.replayed_dead_letters.extend(covered_ids);
         let results = self.append_all(&pushes, records).into_iter().zip(pushes).zip(entries);
         Ok(Ok(Vec::from_iter(results.map(|((appended, push), (entry, original))| Replayed {
             dead_letter_id: entry.id,
@@ -194,17 +205,4 @@ impl Planner<'_> {
             duplicate: push.duplicate.is_some(),
         }))))
     }
-}
-
-/// If a message is replayed to all groups, removes its other dead letters and returns their ids. Each
-/// would give some group a second copy. Timers and spooled messages have no offset, and only one.
-fn remove_covered(entries: &mut Vec<(StoredDeadLetter, Record)>) -> Vec<i64> {
-    let mut kept_ids = HashMap::new();
-    for (entry, _) in entries.iter().filter(|(entry, _)| !entry.has_group && entry.offset >= 0) {
-        kept_ids.entry((entry.partition_id, entry.offset)).or_insert(entry.id);
-    }
-    let covered = entries.extract_if(.., |(entry, _)| {
-        kept_ids.get(&(entry.partition_id, entry.offset)).is_some_and(|&id| id != entry.id)
-    });
-    covered.map(|(entry, _)| entry.id).collect()
 }

@@ -1,15 +1,12 @@
 //! Loads dead letters from PostgreSQL so that they can be replayed, that is, pushed again.
 
 use bytes::Bytes;
-use hashbrown::HashSet;
 use tokio_postgres::{Error, Row};
 use uuid::Uuid;
 
 use super::{Params, Store};
 use crate::storage::replace_nul;
-use crate::types::{
-    Cancellation, DEFAULT_PARTITION, DeadLetterFilter, QUEUE_MODE_GROUP, Replay, records,
-};
+use crate::types::{Cancellation, DEFAULT_PARTITION, DeadLetterFilter, Replay, records};
 use queen_postgres::DbError;
 use queen_types::limits::{DLQ_BULK_BYTES_MAX, DLQ_BULK_ROWS_MAX};
 
@@ -22,6 +19,8 @@ pub struct DeadLetterPage {
     pub rows: Vec<StoredDeadLetter>,
     /// The row or byte limit cut the result short.
     pub more: bool,
+    /// Matches of a filter that were passed over, because their group has been deleted.
+    pub orphaned: u64,
 }
 
 /// A dead letter. The queue, partition and offset are those of the original message.
@@ -48,17 +47,16 @@ impl StoredDeadLetter {
 
     fn from_row(row: &Row) -> Result<StoredDeadLetter, Error> {
         let partition: Option<Box<str>> = row.try_get("partition")?;
-        let offset = row.try_get("message_offset")?;
         Ok(StoredDeadLetter {
             id: row.try_get("id")?,
             queue: row.try_get("queue")?,
             // Dead letters can outlive their partition.
             partition: partition.unwrap_or_else(|| DEFAULT_PARTITION.into()),
             partition_id: row.try_get("partition_id")?,
-            offset,
+            offset: row.try_get("message_offset")?,
             group: row.try_get("group_name")?,
             record: Bytes::copy_from_slice(row.try_get("record")?),
-            has_group: offset >= 0,
+            has_group: row.try_get("has_group")?,
         })
     }
 }
@@ -74,6 +72,30 @@ pub(crate) fn matching_dead_letters(
     filter: &DeadLetterFilter,
     cancellation: &Cancellation,
 ) -> Result<Vec<i64>, DbError> {
+    Ok(search(store, tenant, filter, Orphans::Include, cancellation)?.ids)
+}
+
+/// How a search treats the dead letters of deleted groups.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Orphans {
+    Include,
+    Count,
+}
+
+#[derive(Default)]
+struct Matches {
+    ids: Vec<i64>,
+    /// Complete only if the search has not reached its limit.
+    orphaned: u64,
+}
+
+fn search(
+    store: &mut dyn Store,
+    tenant: Uuid,
+    filter: &DeadLetterFilter,
+    orphans: Orphans,
+    cancellation: &Cancellation,
+) -> Result<Matches, DbError> {
     let mut read = |sql: &str, params: Params<'_>| {
         if cancellation.is_cancelled() {
             let reason =
@@ -87,7 +109,7 @@ pub(crate) fn matching_dead_letters(
         store.read(sql, params)
     };
     let ids_max = DLQ_BULK_ROWS_MAX as usize + 1;
-    let mut ids = Vec::new();
+    let mut matches = Matches::default();
     let params: Params<'_> = &[&tenant, &filter.queue, &filter.except_queues];
     let queues = read(include_str!("sql/load/dead_letter_queues.sql"), params)?;
     for queue_id in queues[0].try_get::<_, Vec<i64>>(0)? {
@@ -103,12 +125,14 @@ pub(crate) fn matching_dead_letters(
                     &filter.partition,
                     &filter.from_us,
                     &filter.last_us,
+                    &(orphans == Orphans::Count),
                 ],
             )?;
-            ids.extend(rows[0].try_get::<_, Vec<i64>>("ids")?);
-            if ids.len() >= ids_max {
-                ids.truncate(ids_max);
-                return Ok(ids);
+            matches.ids.extend(rows[0].try_get::<_, Vec<i64>>("ids")?);
+            matches.orphaned += rows[0].try_get::<_, i64>("orphaned")? as u64;
+            if matches.ids.len() >= ids_max {
+                matches.ids.truncate(ids_max);
+                return Ok(matches);
             }
             if rows[0].try_get::<_, i64>("examined")? < STEP_ROWS {
                 break;
@@ -116,18 +140,19 @@ pub(crate) fn matching_dead_letters(
             after_id = rows[0].try_get("last_id")?;
         }
     }
-    Ok(ids)
+    Ok(matches)
 }
 
 /// Loads the dead letters that `replay` selects. A filter selects the oldest matches, up to
-/// [`DLQ_BULK_ROWS_MAX`] and [`DLQ_BULK_BYTES_MAX`], and the first regardless of its size.
+/// [`DLQ_BULK_ROWS_MAX`] and [`DLQ_BULK_BYTES_MAX`], and the first regardless of its size. It passes
+/// over those of deleted groups.
 pub(super) fn find(
     store: &mut dyn Store,
     tenant: Uuid,
     replay: &Replay,
     cancellation: &Cancellation,
 ) -> Result<DeadLetterPage, DbError> {
-    let mut more = false;
+    let mut page = DeadLetterPage::default();
     let rows = match replay {
         Replay::ById { id, .. } => {
             store.read(include_str!("sql/load/dead_letters_by_id.sql"), &[&tenant, id])?
@@ -137,33 +162,15 @@ pub(super) fn find(
             &[&tenant, &address.partition_id, &replace_nul(&address.transaction_id)],
         )?,
         Replay::Matching(filter) => {
-            let ids = matching_dead_letters(store, tenant, filter, cancellation)?;
+            let Matches { ids, orphaned } =
+                search(store, tenant, filter, Orphans::Count, cancellation)?;
             let params: Params<'_> = &[&ids, &DLQ_BULK_ROWS_MAX, &DLQ_BULK_BYTES_MAX];
             let rows = store.read(include_str!("sql/load/dead_letters_matching.sql"), params)?;
-            more = ids.len() > rows.len();
+            page.more = ids.len() > rows.len();
+            page.orphaned = orphaned;
             rows
         }
     };
-    let mut rows = rows.iter().map(StoredDeadLetter::from_row).collect::<Result<Vec<_>, _>>()?;
-    mark_without_group(store, tenant, &mut rows)?;
-    Ok(DeadLetterPage { rows, more })
-}
-
-/// A message that expires in a queue without groups gets the name of the default group, which may
-/// have been registered since.
-fn mark_without_group(
-    store: &mut dyn Store,
-    tenant: Uuid,
-    entries: &mut [StoredDeadLetter],
-) -> Result<(), DbError> {
-    let named = entries.iter().filter(|entry| *entry.group == *QUEUE_MODE_GROUP);
-    let ids = Vec::from_iter(named.map(|entry| entry.id));
-    if ids.is_empty() {
-        return Ok(());
-    }
-    let sql = include_str!("sql/load/dead_letters_without_group.sql");
-    let rows = store.read(sql, &[&tenant, &ids])?;
-    let older = rows.iter().map(|row| row.try_get("id")).collect::<Result<HashSet<i64>, _>>()?;
-    entries.iter_mut().for_each(|entry| entry.has_group &= !older.contains(&entry.id));
-    Ok(())
+    page.rows = rows.iter().map(StoredDeadLetter::from_row).collect::<Result<_, _>>()?;
+    Ok(page)
 }

@@ -75,11 +75,12 @@ pub struct Replayed {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BulkReplay {
     pub(crate) moved: u64,
-    /// Removed from the DLQ, but deduplicated in the destination, or a further dead letter of a
-    /// message that was replayed to all groups.
+    /// Removed from the DLQ, but deduplicated in the destination.
     pub(crate) duplicates: u64,
     /// Left in the DLQ because they are corrupt or cannot be decrypted.
     pub(crate) unreadable: u64,
+    /// Left in the DLQ because their group has been deleted. With `more`, there may be further ones.
+    pub(crate) orphaned: u64,
     /// More dead letters match than fit in one request, or in their queues.
     pub(crate) more: bool,
 }

@@ -6,11 +6,16 @@ import { Action, counted } from "./components.js";
 
 const letters = (count) => counted(count, "dead letter");
 
+const orphanNote = (count) =>
+  count > 0 && html`<p class="notice">Deleted groups have ${letters(count)}, which will stay.</p>`;
+
 export const REPLAY = {
   verb: "Replay",
   past: "Replayed",
   effect: "Each message is delivered again to the group in which it failed.",
-  rowNote: "A dead letter without an existing group reaches every group of its queue.",
+  rowNote: "A dead letter that has no group, such as that of a timer, reaches every group of its queue.",
+  // Replaying those of a deleted group would repeat messages that other groups have completed.
+  leavesOrphans: true,
   one: (row) => call("POST", url`dlq/${row.id}/replay`, {}),
   async matching(filter) {
     const body = Object.fromEntries(Object.entries(filter).filter(([, value]) => value));
@@ -79,23 +84,32 @@ async function runMatching(operation, filter, total, { onProgress, signal }) {
   return { summary: `${operation.past} ${done.toLocaleString()} of ${letters(total)}.${repeated}`, warnings };
 }
 
-export const SelectedAction = ({ operation, rows }) => html`<${Action} label=${`${operation.verb} selected`}
-  destructive=${operation.destructive} run=${(_, control) => runSelected(operation, rows, control)}>
-  <p>${operation.verb} <b>${letters(rows.length)}</b>? ${operation.effect}</p>
-  <p class="muted">${operation.rowNote}</p>
-<//>`;
+export function SelectedAction({ operation, rows: selected }) {
+  const rows = selected.filter((row) => !(operation.leavesOrphans && row.orphaned));
+  return html`<${Action} label=${`${operation.verb} selected`}
+    destructive=${operation.destructive} run=${(_, control) => runSelected(operation, rows, control)}>
+    <p>${operation.verb} <b>${letters(rows.length)}</b>? ${operation.effect}</p>
+    ${orphanNote(selected.length - rows.length)}
+    <p class="muted">${operation.rowNote}</p>
+  <//>`;
+}
 
 export function MatchingAction({ operation, filter }) {
   async function prepare() {
-    const { messages, total } = await get(withQuery("dlq", { ...filter, limit: 50 }));
-    if (!total) throw new Error("No dead letters match.");
+    const { messages, total: matches } = await get(withQuery("dlq", { ...filter, limit: 50 }));
+    if (!matches) throw new Error("No dead letters match.");
     // Excludes later failures. Otherwise a replay would never end while a worker rejects its messages.
     const newestMs = Math.max(...messages.map((row) => Date.parse(row.failedAt)));
     const bounded = { ...filter, to: new Date(newestMs + 1).toISOString() };
+    const orphans = operation.leavesOrphans
+      ? (await get(withQuery("dlq", { ...bounded, orphaned: true, limit: 1 }))).total
+      : 0;
+    const total = Math.max(matches - orphans, 0);
     const scope = filter.queue ? html`<b>${filter.queue}</b>` : html`<b>all queues</b>`;
     return {
       run: (_, control) => runMatching(operation, bounded, total, control),
       children: html`<p>${operation.verb} <b>${letters(total)}</b> that match the filters, in ${scope}? ${operation.effect}</p>
+        ${orphanNote(orphans)}
         <p class="muted">Messages that fail from now on are not included.</p>`,
     };
   }

@@ -46,9 +46,14 @@ function useDeadLetterFilter(fixedQueue) {
   ];
 }
 
+const replayEffect = (row) =>
+  row.orphaned
+    ? html`<p class="notice">The group <b>${groupLabel(row.consumerGroup)}</b> has been deleted. Every group of the queue will receive this message, even one that has completed it.</p>`
+    : html`<p>${REPLAY.effect}</p><p class="muted">${REPLAY.rowNote}</p>`;
+
 const deadLetterActions = (row) => html`
   <${Action} label="Replay" run=${() => REPLAY.one(row)}>
-    <p>${REPLAY.effect}</p><p class="muted">${REPLAY.rowNote}</p>
+    ${replayEffect(row)}
   <//>
   <${Action} label="Delete" destructive run=${() => DELETE.one(row)}>
     <p>This dead letter of <b>${row.transactionId}</b> will be deleted. ${DELETE.effect}</p>

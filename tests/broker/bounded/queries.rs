@@ -190,6 +190,6 @@ fn statements_report_their_row_limit() {
         );
         assert_eq!(is_over_limit("top", 3, &format!("{limits}, NULL")), expected, "{limits}");
     }
-    assert!(!is_over_limit("letters", 9, "1, NULL"));
-    assert!(is_over_limit("letters", 9, "0, NULL"));
+    assert!(!is_over_limit("letters", 9, "1, NULL, NULL"));
+    assert!(is_over_limit("letters", 9, "0, NULL, NULL"));
 }

@@ -130,7 +130,16 @@ fn dead_letter_filter_reads_only_the_rows_of_its_tenant() {
     let sql = include_str!("../../../src/durable/storage/sql/load/dead_letters_step.sql");
     let step = client.query_one(
         sql,
-        &[&queue_ids[0], &0_i64, &4_096_i64, &"g", &None::<&str>, &None::<i64>, &None::<i64>],
+        &[
+            &queue_ids[0],
+            &0_i64,
+            &4_096_i64,
+            &"g",
+            &None::<&str>,
+            &None::<i64>,
+            &None::<i64>,
+            &true,
+        ],
     );
     assert_eq!(step.unwrap().get::<_, i64>("examined"), 1);
     let sql = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'dead_letter'";

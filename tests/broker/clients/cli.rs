@@ -103,6 +103,19 @@ fn replay_into_a_full_queue_says_what_is_left() {
 }
 
 #[test]
+fn replay_reports_the_dead_letters_of_deleted_groups() {
+    let database = Database::create();
+    let broker = on_database(&database).start();
+    (0..2).for_each(|_| dead_letter(&broker, "q", "1"));
+    broker.plain_client().delete("/api/v1/consumer-groups/__QUEUE_MODE__").expect(200);
+    Shell::at(&broker).run(&[
+        ("dlq replay q", 0, "Replayed 0 dead letters of q. Left 2 dead letters of deleted groups"),
+        ("dlq replay q --json", 0, r#""orphaned":2"#),
+        ("dlq purge q -y", 0, "Deleted 2 dead letters"),
+    ]);
+}
+
+#[test]
 fn messages_round_trip_in_both_classes() {
     let database = Database::create();
     let broker = on_database(&database).start();
@@ -348,7 +361,7 @@ fn admin_commands() {
         ("dlq list q", 0, "bad input"),
         ("dlq purge q -e -y", 2, "--ephemeral"),
         ("--json queue lst", 2, "unrecognized subcommand"),
-        ("dlq replay q --json", 0, r#"{"replayed":1}"#),
+        ("dlq replay q --json", 0, r#""replayed":1"#),
         ("dlq purge r -y --json", 0, r#"{"deleted":1}"#),
         ("dlq purge r -y --json", 0, r#"{"deleted":0}"#),
         ("pop q", 0, "41"),
@@ -404,7 +417,7 @@ fn listings_are_complete_and_keep_payloads_exact() {
             ("kv delete n k", 0, "Deleted"),
         ]);
     }
-    shell.run(&[("dlq replay odd --json", 0, r#"{"replayed":4}"#)]);
+    shell.run(&[("dlq replay odd --json", 0, r#""replayed":4"#)]);
 
     let large = json!("x".repeat(4 << 20)).to_string();
     for _ in 0..3 {

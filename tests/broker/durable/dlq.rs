@@ -98,7 +98,7 @@ fn bulk_replay_and_delete_apply_filters() {
         none,
         json!({
             "success": true, "replayed": 0, "moved": 0, "duplicates": 0, "unreadable": 0,
-            "more": false,
+            "orphaned": 0, "more": false,
         })
     );
     let body =
@@ -195,7 +195,7 @@ fn bulk_replay_delivers_each_message_once_to_each_group() {
         let response = queue.post("dlq/replay", &json!({"queue": queue.name})).expect(200);
         let expected = json!({
             "success": true, "replayed": moved, "moved": moved, "duplicates": 0,
-            "unreadable": 0, "more": more,
+            "unreadable": 0, "orphaned": 0, "more": more,
         });
         assert_eq!(response, expected);
     }

@@ -215,12 +215,13 @@ fn dead_letter_without_a_group_is_replayed_to_all() {
     let item = json!({"queue": "q", "payload": "expired", "ttlMs": 1});
     tenant.post("push", json!({"items": [item]})).expect(201);
     expect(&tenant, "dlq?queue=q", json!({"total": 1}));
-    dead_letter(&tenant, &["deleted"]);
-    assert_eq!(drain(&tenant, "__QUEUE_MODE__"), ["deleted"]);
-    tenant.delete("consumer-groups/failing");
-    replay(&tenant, 2);
-    for group in ["other", "__QUEUE_MODE__"] {
-        assert_eq!(drain(&tenant, group), ["expired", "deleted"]);
+    let groups = ["other", "__QUEUE_MODE__"];
+    for group in groups {
+        assert_eq!(drain(&tenant, group), [""; 0]);
+    }
+    replay(&tenant, 1);
+    for group in groups {
+        assert_eq!(drain(&tenant, group), ["expired"]);
     }
 }
 
@@ -245,24 +246,49 @@ fn replay_to_another_queue_is_for_all_of_its_groups() {
 }
 
 #[test]
-fn message_that_is_replayed_to_all_groups_is_appended_once() {
+fn bulk_replay_leaves_the_dead_letters_of_deleted_groups() {
     let tenant = Tenant::new();
-    let groups = ["failing", "deleted", "retired"];
+    let groups = ["deleted", "__QUEUE_MODE__", "failing"];
     send(&tenant, "a");
-    send(&tenant, "b");
-    assert_eq!(drain(&tenant, "other"), ["a", "b"]);
+    assert_eq!(drain(&tenant, "other"), ["a"]);
     for group in groups {
         ack(&tenant, group, &pop(&tenant, group, ""), "dlq");
     }
-    for group in &groups[1..] {
+    for group in &groups[..2] {
         tenant.delete(&format!("consumer-groups/{group}"));
     }
-    let response = tenant.post("dlq/replay", json!({"queue": "q"})).expect(200);
-    assert_fields(&response, json!({"replayed": 6, "moved": 2, "duplicates": 4}));
-    assert_eq!(tenant.get("dlq?queue=q")["total"], 0);
-    for group in ["failing", "other"] {
-        assert_eq!(drain(&tenant, group), ["a", "b"]);
+    assert_eq!(column(&tenant.get("dlq")["messages"], "orphaned"), [false, true, true]);
+    let count = |orphaned| tenant.get(&format!("dlq?orphaned={orphaned}"))["total"].take();
+    assert_eq!([count(true), count(false)], [2, 1]);
+    for replayed in [1, 0] {
+        let response = tenant.post("dlq/replay", json!({"all": true})).expect(200);
+        assert_fields(&response, json!({"replayed": replayed, "orphaned": 2, "more": false}));
     }
+    assert_eq!(drain(&tenant, "failing"), ["a"]);
+    assert_eq!(drain(&tenant, "other"), [""; 0]);
+
+    // A group that is created again gets its own.
+    assert_eq!(drain(&tenant, "__QUEUE_MODE__"), ["a"]);
+    replay(&tenant, 1);
+    assert_eq!(drain(&tenant, "__QUEUE_MODE__"), ["a"]);
+    assert_eq!(drain(&tenant, "other"), [""; 0]);
+
+    let id = tenant.get("dlq")["messages"][0]["id"].take();
+    tenant.post(&format!("dlq/{}/replay", id.as_str().unwrap()), "").expect(200);
+    assert_eq!(drain(&tenant, "other"), ["a"]);
+}
+
+#[test]
+fn expiry_for_a_deleted_default_group_is_not_replayed_to_others() {
+    let tenant = Tenant::new();
+    assert_eq!(drain(&tenant, "__QUEUE_MODE__"), [""; 0]);
+    send(&tenant, "a");
+    assert_eq!(drain(&tenant, "other"), ["a"]);
+    tenant.configure(json!({"ttlMs": 1}));
+    expect(&tenant, "dlq?queue=q", json!({"total": 1}));
+    tenant.delete("consumer-groups/__QUEUE_MODE__");
+    let response = tenant.post("dlq/replay", json!({"queue": "q"})).expect(200);
+    assert_fields(&response, json!({"replayed": 0, "orphaned": 1}));
 }
 
 #[test]

@@ -9,6 +9,7 @@ use tokio_postgres::Row;
 use crate::dlq::newest::OlderDeadLetters;
 use crate::query::api::{AsString, NameFilter, Pagination, Param, RawJson};
 use crate::query::{self, Query, QueryContext, QueryResult};
+use crate::queue::api::validate;
 use crate::types::{Record, records};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
@@ -43,6 +44,8 @@ struct DeadLetterView<'a> {
     queue: &'a str,
     partition: &'a str,
     consumer_group: &'a str,
+    /// The group has been deleted, so a bulk replay leaves this dead letter.
+    orphaned: bool,
     error_message: &'a str,
     retry_count: i32,
     /// `None` if the record is corrupt or cannot be decrypted.
@@ -76,6 +79,9 @@ struct Params {
     from: Param,
     /// The exclusive end of the time range.
     to: Param,
+    /// Selects the dead letters of deleted groups, or all others.
+    #[schemars(with = "Option<bool>")]
+    orphaned: Param,
     /// The page size.
     #[schemars(with = "Option<u32>", range(min = 1))]
     limit: Param,
@@ -97,6 +103,8 @@ pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let partition = params.partition.name("partition")?;
     let from_us = params.from.time_us("from")?;
     let to_us = params.to.time_us("to")?;
+    let flag = |text: &str| validate::flag("orphaned", Some(text.into()));
+    let orphaned = params.orphaned.text().map(flag).transpose()?;
     let limit = params.limit.limit(LIMIT_DEFAULT)?;
     let offset = params.offset.offset()?;
     let after = params.after.integer("after", 0..=i64::MAX)?;
@@ -127,6 +135,7 @@ pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
                 &patterns,
                 &EXAMINED_ROWS_MAX,
                 &ids,
+                &orphaned,
             ],
         )?;
         query::check_row_limit(&rows)?;
@@ -170,6 +179,7 @@ fn decode_row<'a>(
         queue: row.try_get("queue")?,
         partition: row.try_get("partition")?,
         consumer_group: row.try_get("group_name")?,
+        orphaned: row.try_get("is_orphaned")?,
         error_message: row.try_get("error")?,
         retry_count: row.try_get("retries")?,
         payload_available: plaintext.is_some(),

@@ -80,6 +80,9 @@ struct BulkReplayResponse {
     moved: u64,
     duplicates: u64,
     unreadable: u64,
+    /// Matches that stay because their group has been deleted. Each request counts them anew, and
+    /// the count is complete once `more` is false.
+    orphaned: u64,
     more: bool,
 }
 
@@ -93,6 +96,7 @@ pub(crate) fn response(outcome: &ReplayOutcome) -> JsonResponse {
             moved: totals.moved,
             duplicates: totals.duplicates,
             unreadable: totals.unreadable,
+            orphaned: totals.orphaned,
             more: totals.more,
         }),
         ReplayOutcome::MessageNotFound(address) => {
@@ -139,12 +143,14 @@ pub const MATCHING: Doc = Doc::new(Tag::DeadLetters, "Replay dead letters")
     )
     .note(
         "Handles 1,000 matches, oldest first in each queue, as far as they fit within its \
-         `maxSize`. Repeat while `more` is true. If none fits, the response is 429 `queue_full`.",
+         `maxSize`. Repeat while `more` is true. If none fits, the response is 429 `queue_full`. \
+         The dead letters of deleted groups stay.",
     )
     .body::<filter::FilterParams<bool>>()
     .returns::<BulkReplayResponse>();
 pub const BY_ID: Doc = Doc::new(Tag::DeadLetters, "Replay a dead letter")
     .bounds("Reads and appends one message.")
+    .note("If its group has been deleted, all groups receive the message.")
     .optional_body::<Destination>()
     .returns::<ReplayResponse<'_>>();
 pub const MESSAGE: Doc = Doc::new(Tag::DeadLetters, "Retry a message")
@@ -214,10 +220,11 @@ mod tests {
         expected["result"] = json!("duplicate");
         expected["replayedAs"]["status"] = json!("duplicate");
         assert_eq!(encoded(replayed(true)), (200, expected));
-        let totals = BulkReplay { moved: 3, duplicates: 1, unreadable: 2, more: false };
+        let totals =
+            BulkReplay { moved: 3, duplicates: 1, unreadable: 2, orphaned: 5, more: false };
         let expected = json!({
             "success": true, "replayed": 4, "moved": 3, "duplicates": 1, "unreadable": 2,
-            "more": false,
+            "orphaned": 5, "more": false,
         });
         assert_eq!(encoded(ReplayOutcome::Bulk(totals)), (200, expected));
     }

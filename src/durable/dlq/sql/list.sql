@@ -2,11 +2,13 @@
 -- carries the total number of matches; an empty page is one row that has only the total.
 -- $1 tenant, $2 queue, $3 group, $4 partition, $5 from (us), $6 to (us), $7 limit, $8 offset,
 -- $9 byte limit, $10 permitted queues (NULL: all), $11 dead letters to examine, $12 their ids
--- (NULL: all). If is_over_limit is set, the result is wrong.
+-- (NULL: all), $13 whether their group must have been deleted (NULL: either).
+-- If is_over_limit is set, the result is wrong.
 WITH listed AS MATERIALIZED (
   SELECT one.* FROM unnest($12::bigint[]) AS wanted (id)
   CROSS JOIN LATERAL (
-    SELECT stored.id, stored.queue_id, stored.partition_id, stored.group_name, stored.failed_us
+    SELECT stored.id, stored.queue_id, stored.partition_id, stored.group_name, stored.failed_us,
+           stored.message_offset, stored.reason
     FROM queen.dead_letter AS stored WHERE stored.id = wanted.id OFFSET 0
   ) AS one
 ), queues AS MATERIALIZED (
@@ -25,16 +27,22 @@ WITH listed AS MATERIALIZED (
            AND ($6::bigint IS NULL OR dead.failed_us < $6::bigint)
            AND ($4::text IS NULL OR $4::text = (
              SELECT part.name FROM queen.durable_partition AS part WHERE part.id = dead.partition_id
+           ))
+           AND ($13::boolean IS NULL OR $13::boolean = (
+             SELECT is_orphaned FROM queen.dead_letter_group(
+               $1::uuid, dead.queue, dead.group_name, dead.message_offset, dead.reason, dead.failed_us
+             )
            )) AS is_match
   FROM (
-    SELECT one.* FROM queues
+    SELECT one.*, queues.name AS queue FROM queues
     CROSS JOIN LATERAL (
-      SELECT stored.id, stored.queue_id, stored.partition_id, stored.group_name, stored.failed_us
+      SELECT stored.id, stored.queue_id, stored.partition_id, stored.group_name, stored.failed_us,
+             stored.message_offset, stored.reason
       FROM queen.dead_letter AS stored WHERE stored.queue_id = queues.id OFFSET 0
     ) AS one
     WHERE $12::bigint[] IS NULL
     UNION ALL
-    SELECT listed.* FROM listed JOIN queues ON queues.id = listed.queue_id
+    SELECT listed.*, queues.name FROM listed JOIN queues ON queues.id = listed.queue_id
   ) AS dead
   LIMIT $11::bigint + 1
 ), page AS MATERIALIZED (
@@ -58,7 +66,11 @@ LEFT JOIN LATERAL (
   SELECT sized.id, sized.partition_id, sized.queue, coalesce(sized.partition, '') AS partition,
          stored.group_name, stored.error, stored.retries, stored.failed_us, stored.transaction_id,
          stored.message_offset, stored.record,
-         stored.attempts, stored.reason, stored.expired_us, stored.ttl_source
+         stored.attempts, stored.reason, stored.expired_us, stored.ttl_source, (
+           SELECT is_orphaned FROM queen.dead_letter_group(
+             $1::uuid, sized.queue, stored.group_name, stored.message_offset, stored.reason, stored.failed_us
+           )
+         ) AS is_orphaned
   FROM sized
   CROSS JOIN LATERAL (
     SELECT cur.* FROM queen.dead_letter AS cur WHERE cur.id = sized.id OFFSET 0

@@ -464,7 +464,7 @@ impl Store for MemoryStore {
             record: row.record.clone(),
             has_group: row.offset >= 0,
         });
-        Ok(DeadLetterPage { rows: rows.collect(), more: false })
+        Ok(DeadLetterPage { rows: rows.collect(), ..DeadLetterPage::default() })
     }
 
     fn spool_position(&mut self, spool_id: Uuid) -> DbResult<u64> {

@@ -1,7 +1,11 @@
 -- Dead letter $2, if it belongs to tenant $1.
 SELECT letter.id, letter.partition_id, letter.message_offset, letter.group_name, letter.record, owner.name AS queue, (
   SELECT part.name FROM queen.durable_partition AS part WHERE part.id = letter.partition_id
-) AS partition
+) AS partition, (
+  SELECT has_group FROM queen.dead_letter_group(
+    owner.tenant, owner.name, letter.group_name, letter.message_offset, letter.reason, letter.failed_us
+  )
+) AS has_group
 FROM queen.dead_letter AS letter
 JOIN LATERAL (
   SELECT * FROM queen.dead_letter_owner WHERE id = letter.queue_id OFFSET 0

@@ -249,6 +249,9 @@ fn with_dead_letters(count: i64) -> (Fixture, i64, i64) {
         batch.dead_letters.push(entry);
     }
     fixture.commit(&batch);
+    for group in ["workers", "others"] {
+        fixture.register(QUEUE, group, StartPosition::All);
+    }
     (fixture, queue_id, ids[0])
 }
 
@@ -347,6 +350,17 @@ fn deletes_dead_letters_of_message() {
         assert_eq!(body["code"], json!((status == 404).then_some("not_found")));
         assert_eq!(body["transactionId"], "transaction 0");
     }
+}
+
+#[test]
+fn dead_letters_of_a_deleted_group_do_not_fill_the_page_of_a_replay() {
+    let (mut fixture, ..) = with_dead_letters(5_000);
+    fixture
+        .database
+        .run("UPDATE queen.dead_letter SET group_name = 'deleted' WHERE message_offset < 4998");
+    let all = Replay::Matching(DeadLetterFilter::default());
+    let page = fixture.storage.find_dead_letters(TENANT, &all, &Cancellation::default()).unwrap();
+    assert_eq!((page.rows.len(), page.orphaned, page.more), (2, 4_998, false));
 }
 
 #[test]

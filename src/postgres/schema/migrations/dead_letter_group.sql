@@ -1,0 +1,1 @@
+-- Adds queen.dead_letter_group.

@@ -236,10 +236,11 @@ def purged(old):
     """Before schema 23, a purge did not record its end."""
     if old.schema < 23:
         return
+    old.configure("purged", dedupWindowSeconds=DECADE_S)
     old.push("purged", [0, 1])
     old.post("resources/queues/purged/purge", {})
     old.push("purged", [2])
-    totals = {"total": 3, "pending": 1, "completed": 0, "purged": 2}
+    totals = {"total": 3, "pending": 1, "settled": 0, "purged": 2}
     old.check("GET", "resources/queues/purged", None, {"totals": totals})
     old.check("GET", "messages?queue=purged&from=2000-01-01T00:00:00Z", None, {"messages": [{"payload": 2}]})
     old.check_pop("purged", [2])

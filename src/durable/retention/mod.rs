@@ -1,5 +1,5 @@
-//! Retention: deletes consumed or expired messages, idle partitions and the rows of deleted queues
-//! and groups.
+//! Retention: deletes consumed, expired or purged messages, idle partitions and the rows of deleted
+//! queues and groups.
 //!
 //! `worker` is the thread, `schedule` chooses its queues, `scan` runs its SQL, and `plan` applies its
 //! results to the engine's cache.

@@ -27,7 +27,8 @@ pub enum ScanKind {
     ExpiredQueues,
     /// Deletes messages that every group has consumed and that are past their retention.
     Consumed,
-
+    /// Deletes purged messages that have left the dedup window, with or without retention.
+    Purged,
     /// Finds consumed partitions that have been unused for this long.
     Idle(Duration),
     /// Deletes the oldest replay positions of spools, in one step.
@@ -105,6 +106,14 @@ impl Scan {
                 &sql("apply_retention($1, $2, $3, $4, $5)"),
                 &[queue_id, partition, &rows_max, &STEP_PARTITIONS, &step_ids],
             )?,
+            ScanKind::Purged => {
+                let sql = sql("delete_purged($1, $2, $3)");
+                let row = &store.write(&sql, &[queue_id, &rows_max, &STEP_PARTITIONS])?[0];
+                self.is_complete = row.try_get("is_over")?;
+                self.queue_id = row.try_get("at_queue")?;
+                let targets = targets_of(row)?;
+                return Ok((!targets.is_empty()).then_some(RetentionStep::Trimmed(targets)));
+            }
             ScanKind::Idle(idle) => store.read(
                 &sql("find_idle_partitions($1, $2, $3, $4, $5)"),
                 &[queue_id, partition, &(idle.as_micros() as i64), &rows_max, &STEP_PARTITIONS],

@@ -1,8 +1,8 @@
 //! The leader's retention thread. It scans in bounded steps on its own connection.
 //!
-//! The thread itself deletes only rows that the engine no longer needs: consumed segments (rows of
-//! messages), and the remaining rows of deleted queues and groups. Idle partitions are reported to
-//! the engine, which removes them in one of its own commits.
+//! The thread itself deletes only rows that the engine no longer needs: consumed or purged segments
+//! (rows of messages), and the remaining rows of deleted queues and groups. Idle partitions are reported
+//! to the engine, which removes them in one of its own commits.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -71,6 +71,7 @@ impl Job {
             ScanKind::Leftovers,
             ScanKind::ExpiredQueues,
             ScanKind::Consumed,
+            ScanKind::Purged,
             ScanKind::SpoolPositions,
         ];
         let kinds = kinds.into_iter().chain(config.idle.map(ScanKind::Idle));
@@ -116,7 +117,8 @@ fn run(
         let is_consumed = matches!(scan.kind, ScanKind::Consumed);
         let is_disk_low =
             disk.limits_deletions() || disk.usage().is_some_and(|it| it.is_nearly_full());
-        if is_consumed && !is_disk_low && term.clock.now_us() < lock(changes).paused_until_us {
+        let deletes_messages = is_consumed || matches!(scan.kind, ScanKind::Purged);
+        if deletes_messages && !is_disk_low && term.clock.now_us() < lock(changes).paused_until_us {
             job.due = started + config.interval;
             continue;
         }

@@ -30,6 +30,9 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/confirm_term.sql"),
     include_str!("functions/count_live.sql"),
     include_str!("functions/count_reserved.sql"),
+    include_str!("functions/dead_letter_group.sql"),
+    include_str!("functions/delete_purged.sql"),
+    include_str!("functions/delete_segments.sql"),
     include_str!("functions/deletion_cost.sql"),
     include_str!("functions/durable_offset_at.sql"),
     include_str!("functions/find_idle_partitions.sql"),
@@ -97,6 +100,8 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.9.0", sql: include_str!("migrations/reservation_totals.sql") },
     Migration { oldest_release: "0.9.0", sql: include_str!("migrations/discovery_start.sql") },
     Migration { oldest_release: "0.9.0", sql: include_str!("migrations/matching_groups.sql") },
+    Migration { oldest_release: "0.9.0", sql: include_str!("migrations/dead_letter_group.sql") },
+    Migration { oldest_release: "0.9.0", sql: include_str!("migrations/purged_segments.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

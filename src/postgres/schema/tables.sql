@@ -672,3 +672,16 @@ CREATE VIEW queen.dead_letter_owner AS
 SELECT id, tenant, name FROM queen.durable_queue UNION ALL SELECT id, tenant, name FROM queen.expired_queue;
 
 COMMENT ON VIEW queen.dead_letter_owner IS 'The queues whose dead letters are visible.';
+
+CREATE TABLE queen.durable_purge (
+  log_group integer NOT NULL DEFAULT queen.log_group(),
+  queue_id bigint NOT NULL,
+  after_partition text COLLATE "C" DEFAULT '',
+  kept_us bigint,
+  PRIMARY KEY (log_group, queue_id)
+);
+
+COMMENT ON TABLE queen.durable_purge IS 'Queues whose purged messages await queen.delete_purged.';
+COMMENT ON COLUMN queen.durable_purge.after_partition IS
+  'The scan continues after this partition. NULL while it waits for kept_us to leave the dedup window.';
+COMMENT ON COLUMN queen.durable_purge.kept_us IS 'The time of the newest purged segment that the scan has kept.';

@@ -284,5 +284,5 @@ export function Declare({ section }) {
 export const Purge = ({ section, queue }) => html`<${Action} label="Purge" destructive
   run=${async () => ({ toast: `Purged ${counted(await CLASSES[section].purge(queue), "message")}` })}>
   <p>All messages of <b>${queue}</b> will be discarded, for every group. The queue keeps its options.</p>
-  ${section === "durable" && html`<p class="muted">Dead letters and timers are kept. Purged messages stay on disk until retention deletes them.</p>`}
+  ${section === "durable" && html`<p class="muted">Dead letters and timers are kept. Purged messages are deleted from disk once they have left the deduplication window.</p>`}
 <//>`;

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::durable::fixture::Queue;
+use crate::durable::fixture::{Fixture, Queue};
 use crate::support::eventually;
 use crate::tenant::{assert_fields, column};
 
@@ -185,16 +185,35 @@ fn rewound_group_cannot_show_or_dead_letter_a_purged_message() {
 }
 
 #[test]
-fn retention_ends_the_count_of_purged_messages() {
-    let queue = Queue::configured(json!({"dedupWindowSeconds": 0}));
-    queue.push("a", &[0, 1]);
+fn purged_messages_are_deleted_after_the_dedup_window() {
+    let fixture = Fixture::shared();
+    let queue = Queue::on(fixture.clone(), json!({}));
+    let push = |id: &str| {
+        let item =
+            json!({"queue": queue.name, "partition": "a", "payload": 9, "transactionId": id});
+        queue.post("push", &json!({"items": [item]})).expect(201)[0].take()
+    };
+    let sql = format!(
+        "SELECT count(*) FROM queen.durable_segment JOIN queen.durable_partition AS part ON part.id = partition_id
+         JOIN queen.durable_queue AS owner ON owner.id = queue_id WHERE owner.name = '{}'
+         AND payload <> ''",
+        queue.name
+    );
+    let payloads = || fixture.database.client().query_one(&sql, &[]).unwrap().get::<_, i64>(0);
+    queue.push("a", &[0]);
+    queue.push("a", &[1]);
     assert_eq!(purge(&queue), 2);
-    queue.push("a", &[2]);
-    expect_counts(&queue, [3, 1, 0, 2]);
-    let options = json!({"retentionEnabled": true, "retentionSeconds": 1});
+    assert_eq!(push("0")["status"], "duplicate");
+    assert_eq!(payloads(), 2);
+
+    let options = json!({"dedupWindowSeconds": 0});
     queue.post("configure", &json!({"queue": queue.name, "options": options})).expect(200);
-    expect_counts(&queue, [1, 1, 0, 0]);
-    assert_eq!(statuses(&queue), ["pending"]);
+    eventually("the payloads are deleted", || payloads() == 0);
+    expect_counts(&queue, [0, 0, 0, 0]);
+    assert_fields(&push("0"), json!({"status": "queued", "offset": 2}));
+    assert_eq!(queue.pop_numbers("late"), [9]);
+    let detail = queue.get(&format!("resources/queues/{}", queue.name)).expect(200);
+    assert!(detail["partitions"][0]["oldestMessage"].is_string(), "{detail}");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! `POST /api/v1/resources/queues/{queue}/purge`: discards a queue's messages for all groups.
 //!
 //! The messages are marked as expired in one statement, during which the queue only takes pushes.
-//! Their rows are left to retention, because they define the offsets and the dedup window.
-//! Until then, listings omit them and statistics count them as `purged`.
+//! The retention thread deletes their rows once they have left the dedup window. Until then, no route
+//! returns them, and statistics count them as `purged`.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -74,8 +74,8 @@ pub const DOC: Doc = Doc::new(Tag::Durable, "Purge a queue")
         and group. Pushes continue, and other requests to that queue wait.",
     )
     .note(
-        "Discards all messages, including consumed ones, and ends their leases. They are no longer \
-        listed, and count as `purged` until retention deletes them. Options, groups and dead \
-        letters are kept.",
+        "Discards all messages, including consumed ones, and ends their leases. No route returns \
+        them. They count as `purged` until they are deleted, which waits for the deduplication \
+        window. Options, groups and dead letters are kept.",
     )
     .returns::<PurgeQueueResponse>();

@@ -2,7 +2,7 @@
 -- and moves all groups past them as a seek does. The mark also covers groups that are created or rewound later.
 -- Returns the number of messages that some group had not consumed, or no row if there is no queue.
 --
--- A TTL also advances expired_before, so listings and statistics identify purged messages by purged_before.
+-- A TTL also advances expired_before, so reads and queen.delete_purged identify purged messages by purged_before.
 WITH owner AS (
   SELECT id FROM queen.durable_queue WHERE tenant = $1 AND name = $2
 ), groups AS MATERIALIZED (
@@ -39,6 +39,9 @@ WITH owner AS (
   )
   WHERE part.queue_id = (TABLE owner)
     AND EXISTS (SELECT FROM queen.durable_segment WHERE partition_id = part.id AND created_us <= $3 OFFSET 0)
+), to_delete AS (
+  INSERT INTO queen.durable_purge (queue_id) SELECT id FROM owner
+  ON CONFLICT (log_group, queue_id) DO UPDATE SET after_partition = '', kept_us = NULL
 ), moved AS (
   INSERT INTO queen.durable_cursor AS stored (group_id, partition_id, committed, batch_end)
   SELECT groups.id, target.id, target.next_offset, target.next_offset FROM groups CROSS JOIN target

@@ -9,7 +9,11 @@ SELECT page.id, page.name, page.created_us,
        greatest(page.purged_before - oldest.first_offset, 0) AS purged,
        backlog.pending,
        coalesce(least(progress.processing, backlog.unconsumed), 0) AS processing,
-       progress.failed, oldest.oldest_us_le, newest.created_us AS newest_us,
+       progress.failed, newest.created_us AS newest_us, (
+         SELECT substring(segment.payload FROM 6 FOR 8) FROM queen.durable_segment AS segment
+         WHERE segment.partition_id = page.id AND segment.base_offset >= oldest.first_offset
+         ORDER BY segment.base_offset LIMIT 1
+       ) AS oldest_us_le,
        (SELECT count(*) FROM queen.dead_letter AS dead WHERE dead.partition_id = page.id) AS dead_letters
 FROM (
   SELECT queen.now_us() AS now_us, ARRAY(
@@ -30,8 +34,7 @@ LEFT JOIN LATERAL (
   ORDER BY segment.base_offset DESC LIMIT 1
 ) AS newest ON true
 LEFT JOIN LATERAL (
-  SELECT queen.first_offset(base_offset, count, hashes, payload), substring(segment.payload FROM 6 FOR 8) AS oldest_us_le
-  FROM queen.durable_segment AS segment
+  SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment AS segment
   WHERE segment.partition_id = page.id ORDER BY segment.base_offset LIMIT 1
 ) AS oldest ON true
 CROSS JOIN LATERAL (

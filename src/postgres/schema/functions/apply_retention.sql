@@ -8,8 +8,7 @@
 -- deleted before the queue changes.
 --
 -- This can run beside the engine, because no batch depends on the deleted rows: the dedup window is
--- kept, and a group that seeks backwards reads whatever remains. The last segment records where the
--- partition ends, so it is only emptied; see queen.first_offset.
+-- kept, and a group that seeks backwards reads whatever remains.
 CREATE OR REPLACE FUNCTION queen.apply_retention(
   INOUT at_queue bigint, INOUT at_partition text, rows_max integer, partitions_max integer,
   queue_ids bigint[] DEFAULT NULL,
@@ -28,7 +27,7 @@ DECLARE
   consumed bigint;
   next_queue bigint;
   oldest_row record;
-  boundary record;
+  trimmed record;
   scanned integer := 0;
 BEGIN
   removed := 0;
@@ -96,28 +95,11 @@ BEGIN
           due_us[cardinality(due_queues)] := least(due_us[cardinality(due_queues)], oldest_row.due_us);
           EXIT;
         END IF;
-        SELECT oldest.base_offset, oldest.base_offset + oldest.count AS next_offset, oldest.total_cost INTO boundary
-        FROM (
-          SELECT base_offset, count, created_us, queen.deletion_cost(payload) AS cost,
-            sum(queen.deletion_cost(payload)) OVER (ORDER BY base_offset ROWS UNBOUNDED PRECEDING) AS total_cost
-          FROM queen.durable_segment
-          WHERE partition_id = partition_row.id AND base_offset <= last_base
-          ORDER BY base_offset LIMIT rows_max - removed
-        ) AS oldest
-        WHERE oldest.created_us < now_us - queue_row.age_us AND oldest.base_offset + oldest.count <= consumed
-          AND oldest.total_cost - oldest.cost < rows_max - removed
-        ORDER BY oldest.base_offset DESC LIMIT 1;
-        EXIT WHEN NOT FOUND;
-        DELETE FROM queen.durable_segment
-        WHERE partition_id = partition_row.id AND base_offset <= least(boundary.base_offset, last_base - 1);
-        DELETE FROM queen.durable_reservation WHERE partition_id = partition_row.id AND end_offset <= boundary.next_offset;
-        removed := removed + boundary.total_cost;
-        IF boundary.base_offset = last_base THEN
-          UPDATE queen.durable_segment SET hashes = '', payload = ''
-          WHERE partition_id = partition_row.id AND base_offset = last_base;
-        END IF;
+        trimmed := queen.delete_segments(partition_row.id, consumed, now_us - queue_row.age_us, rows_max - removed);
+        EXIT WHEN trimmed.cost = 0;
+        removed := removed + trimmed.cost;
         partition_ids := partition_ids || partition_row.id;
-        offsets := offsets || boundary.next_offset;
+        offsets := offsets || trimmed.first_offset;
         -- Leave at_partition unchanged, as this partition may have more to delete.
         EXIT scan WHEN removed >= rows_max;
       END LOOP;

@@ -37,6 +37,7 @@ BEGIN
     stored_us = CASE WHEN stored_us IS NOT NULL THEN now_us END,
     payload = queen.limit_message_times(payload, now_us)
   WHERE greatest(created_us, stored_us) > now_us;
+  UPDATE queen.durable_purge SET kept_us = now_us WHERE kept_us > now_us;
   UPDATE queen.dead_letter SET
     failed_us = now_us,
     expired_us = CASE WHEN expired_us > now_us THEN now_us ELSE expired_us END,

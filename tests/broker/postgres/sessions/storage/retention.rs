@@ -114,6 +114,66 @@ fn steps_are_bounded_in_bytes() {
     }
 }
 
+impl Fixture {
+    /// Records a purge that ended at `offset` in each partition, in a queue without retention.
+    fn purged(partitions: i64, offset: i64) -> (Fixture, Vec<i64>) {
+        let (mut fixture, ids) = Fixture::aged(partitions);
+        fixture.configure(|options| options.retention_enabled = false);
+        fixture.database.run(&format!(
+            "UPDATE queen.durable_partition SET purged_before = {offset}, expired_before = {offset};
+             INSERT INTO queen.durable_purge (queue_id) VALUES ({QUEUE_ID})"
+        ));
+        (fixture, ids)
+    }
+
+    fn has_purge(&self) -> bool {
+        self.database.value("SELECT count(*)::text FROM queen.durable_purge") != "0"
+    }
+}
+
+#[test]
+fn purged_segments_wait_only_for_the_dedup_window() {
+    let (mut fixture, ids) = Fixture::purged(2, 5);
+    fixture.register(QUEUE, "slow", StartPosition::All);
+    fixture.database.run(&format!(
+        "UPDATE queen.durable_segment SET created_us = queen.now_us() - 1000000
+         WHERE partition_id = {} AND base_offset >= 3",
+        ids[0]
+    ));
+    assert_eq!(fixture.scan(ScanKind::Purged), [(ids[0], 3), (ids[1], 5)]);
+    assert_eq!(fixture.scan(ScanKind::Purged), []);
+    assert!(fixture.has_purge());
+    fixture.configure(|options| options.dedup_window_s = 0);
+    assert_eq!(fixture.scan(ScanKind::Purged), [(ids[0], 5)]);
+    assert_eq!(fixture.base_offsets(ids[0], 0..8), [5, 6, 7]);
+    assert!(!fixture.has_purge());
+}
+
+#[test]
+fn deletion_of_purged_segments_is_bounded() {
+    let (mut fixture, _) = Fixture::purged(5, 8);
+    assert_eq!(fixture.round(ScanKind::Purged, 3).len(), 40_usize.div_ceil(3));
+    assert_eq!(fixture.counts(), "1 5 5 0 0");
+    assert!(!fixture.has_purge());
+
+    let (mut fixture, _) = Fixture::purged(600, 1);
+    let steps = fixture.round(ScanKind::Purged, 1_000);
+    assert_eq!((steps.len(), steps.concat().len()), (3, 600));
+}
+
+#[test]
+fn scan_does_not_wait_for_a_purge_and_forgets_a_deleted_queue() {
+    let (mut fixture, _) = Fixture::purged(1, 8);
+    let mut purging = fixture.database.client();
+    purging.batch_execute("BEGIN; UPDATE queen.durable_purge SET kept_us = NULL").unwrap();
+    assert_eq!(fixture.scan(ScanKind::Purged), []);
+    purging.batch_execute("COMMIT").unwrap();
+    assert!(fixture.has_purge());
+    delete_queue(&mut fixture.storage);
+    assert_eq!(fixture.scan(ScanKind::Purged), []);
+    assert!(!fixture.has_purge());
+}
+
 #[test]
 fn partitions_in_use_are_not_idle() {
     let (mut fixture, ids) = Fixture::aged(6);

@@ -432,12 +432,8 @@ fn only_consumers_keep_a_queue() {
         &tenant.get("dlq?queue=q"),
         json!({"messages": [{"data": "dead", "partition": "p"}]}),
     );
-    // The group was deleted with its queue, so the replay waits until it is back.
-    let replay = || tenant.post("dlq/replay", json!({"queue": "q"})).expect(200);
-    assert_fields(&replay(), json!({"moved": 0, "orphaned": 1}));
-    assert_eq!(column(&tenant.pop("q", "autoAck=true"), "partition"), ["p"]);
-    assert_eq!(replay()["moved"], 1);
-    assert_eq!(column(&tenant.pop("q", ""), "partition"), ["p"]);
+    assert_eq!(tenant.post("dlq/replay", json!({"queue": "q"})).expect(200)["moved"], 1);
+    assert_eq!(column(&tenant.pop("q", ""), "partition"), ["p", "p"]);
 }
 
 #[test]

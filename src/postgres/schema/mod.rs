@@ -53,6 +53,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/skip_reserved.sql"),
     include_str!("functions/sweep_leftovers.sql"),
     include_str!("functions/unix_us.sql"),
+    include_str!("functions/use_encryption_key.sql"),
 );
 
 /// The fingerprints of the versions up to release 0.3.0. They cannot be computed from [`MIGRATIONS`],
@@ -102,6 +103,7 @@ const MIGRATIONS: &[Migration] = &[
     Migration { oldest_release: "0.9.0", sql: include_str!("migrations/matching_groups.sql") },
     Migration { oldest_release: "0.9.0", sql: include_str!("migrations/dead_letter_group.sql") },
     Migration { oldest_release: "0.9.0", sql: include_str!("migrations/purged_segments.sql") },
+    Migration { oldest_release: "0.9.0", sql: include_str!("migrations/encryption_key.sql") },
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

@@ -181,6 +181,15 @@ CREATE TABLE queen.log_groups (
 
 COMMENT ON TABLE queen.log_groups IS 'QUEEN_LOG_GROUPS of the first broker. Do not edit.';
 
+CREATE TABLE queen.encryption_key (
+  singleton boolean PRIMARY KEY DEFAULT true CHECK (singleton),
+  fingerprint text
+);
+COMMENT ON TABLE queen.encryption_key IS
+  'The key that every broker must have; see queen.use_encryption_key. Do not edit.';
+COMMENT ON COLUMN queen.encryption_key.fingerprint IS
+  'As in the header of each encrypted payload, in hexadecimal. NULL if the cluster has no key.';
+
 CREATE TABLE queen.leader (
   log_group integer PRIMARY KEY,
   broker text COLLATE "C"

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use super::Host;
 use super::parse::{Loader, group_names};
-use super::secret::EncryptionKey;
-use super::secret::padding_warning;
+use super::secret::{EncryptionKey, OldKey, padding_warning};
 use super::settings::{DurableArgs, PostgresArgs, Settings, StateArgs, TenancyArgs};
 use queen_types::{ConnectSettings, LogGroups, StateLimits, TimerLimits};
 
@@ -41,6 +40,7 @@ pub struct DurableConfig {
     pub partition_idle: Option<Duration>,
     /// `None` disables encryption at rest.
     pub encryption_key: Option<EncryptionKey>,
+    pub old_encryption_keys: Vec<OldKey>,
     /// Whether new consumer groups start at the oldest message by default.
     pub starts_at_oldest: bool,
     pub allow_fsync_off: bool,
@@ -101,6 +101,7 @@ impl Loader {
                 days => Some(Duration::from_secs(days * 24 * 60 * 60)),
             },
             encryption_key: args.encryption_key.clone(),
+            old_encryption_keys: args.old_encryption_keys.clone().unwrap_or_default(),
             starts_at_oldest: args.default_subscription_mode == "all",
             allow_fsync_off: args.allow_fsync_off,
         }

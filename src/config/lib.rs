@@ -34,7 +34,7 @@ pub use jwt::{IMPLICIT_JWT_HINT, JwtConfig, JwtKeys};
 pub use load::ConfigError;
 pub use memory::MemoryTotal;
 pub use open_files::raise_open_files_limit;
-pub use secret::{EncryptionKey, Secret, padding_warning};
+pub use secret::{EncryptionKey, OldKey, Secret, padding_warning};
 pub use topology::{ReadFile, Topology, read_system_file};
 pub use unit::{Unit, parse_duration};
 

@@ -53,6 +53,23 @@ impl EncryptionKey {
     }
 }
 
+/// A key that no longer encrypts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OldKey {
+    Available(EncryptionKey),
+    Lost { fingerprint: u32 },
+}
+
+impl OldKey {
+    /// Parses a key, or a fingerprint of exactly 8 hexadecimal digits.
+    pub fn parse(text: &str) -> Option<OldKey> {
+        if text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Some(OldKey::Lost { fingerprint: u32::from_str_radix(text, 16).ok()? });
+        }
+        EncryptionKey::parse(text).map(OldKey::Available)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

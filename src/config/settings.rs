@@ -13,7 +13,7 @@ use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
 use super::Spin;
 use super::pinning::Pin;
-use super::secret::{EncryptionKey, Secret};
+use super::secret::{EncryptionKey, OldKey, Secret};
 use super::unit::Unit;
 use queen_types::limits;
 
@@ -50,6 +50,7 @@ const SSL_MODES: [&str; 6] = ["disable", "allow", "prefer", "require", "verify-c
 type Switch = bool;
 /// One comma-separated value. clap would turn a plain `Vec` into a repeatable flag.
 type List = Vec<String>;
+type OldKeys = Vec<OldKey>;
 
 #[derive(Parser)]
 pub(super) struct Settings {
@@ -323,10 +324,15 @@ pub(super) struct DurableArgs {
     #[arg(value_parser = quantity(Unit::Bytes, 1 << 16, 1 << 30))]
     pub pop_max_bytes: u64,
     /// Key for the payloads of queues with `encryptionEnabled`. Without a key, that option is
-    /// rejected.
+    /// rejected. A broker does not start without the key of its cluster.
     #[arg(long, hide = true, env = "QUEEN_ENCRYPTION_KEY")]
     #[arg(value_parser = encryption_key)]
     pub encryption_key: Option<EncryptionKey>,
+    /// Earlier keys, which only decrypt. Listing the cluster's key here replaces it with
+    /// `QUEEN_ENCRYPTION_KEY`, or gives it up. For a lost key, list its fingerprint.
+    #[arg(long, hide = true, env = "QUEEN_OLD_ENCRYPTION_KEYS")]
+    #[arg(value_parser = old_keys)]
+    pub old_encryption_keys: Option<OldKeys>,
     /// Default start position of a new consumer group: at the oldest message (`all`) or after the
     /// newest (`new`, `new-only`).
     #[arg(long, env = "DEFAULT_SUBSCRIPTION_MODE", default_value = "all")]
@@ -576,6 +582,11 @@ fn spin(text: &str) -> Result<Spin, &'static str> {
 
 fn encryption_key(text: &str) -> Result<EncryptionKey, &'static str> {
     EncryptionKey::parse(text.trim()).ok_or("64 hexadecimal digits (32 bytes)")
+}
+
+fn old_keys(text: &str) -> Result<OldKeys, &'static str> {
+    let keys: Option<OldKeys> = text.split(',').map(|key| OldKey::parse(key.trim())).collect();
+    keys.ok_or("keys of 64 or fingerprints of 8 hexadecimal digits, separated by commas")
 }
 
 fn log_filter(text: &str) -> Result<String, &'static str> {

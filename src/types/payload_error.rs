@@ -3,9 +3,7 @@
 /// Why a stored payload cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PayloadError {
-    /// The payload is encrypted and the broker has no key.
-    NoKey,
-    /// The payload was encrypted with a different key.
+    /// The payload was encrypted with a key that the broker does not have.
     WrongKey,
     /// The stored bytes were modified, truncated or copied from another row.
     Corrupt,
@@ -15,7 +13,7 @@ impl PayloadError {
     /// The `code` reported to clients.
     pub fn code(self) -> &'static str {
         match self {
-            PayloadError::NoKey | PayloadError::WrongKey => "wrong_encryption_key",
+            PayloadError::WrongKey => "wrong_encryption_key",
             PayloadError::Corrupt => "message_damaged",
         }
     }
@@ -23,13 +21,8 @@ impl PayloadError {
     /// Completes an error message that starts with the affected message, such as "dead letter 7".
     pub fn text(self) -> &'static str {
         match self {
-            PayloadError::NoKey => {
-                "is encrypted and this broker has no key; set QUEEN_ENCRYPTION_KEY to the key \
-                 that encrypted it"
-            }
             PayloadError::WrongKey => {
-                "is encrypted with another key; set QUEEN_ENCRYPTION_KEY to the key that \
-                 encrypted it"
+                "is encrypted with another key; add that key to QUEEN_OLD_ENCRYPTION_KEYS"
             }
             PayloadError::Corrupt => {
                 "is corrupt: the stored bytes were modified, truncated or copied from another row"

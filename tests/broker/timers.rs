@@ -357,7 +357,9 @@ fn encrypted_timer_waits_for_its_key() {
     assert_eq!(fixture.database.client().execute(encrypted, &[]).unwrap(), 2);
 
     tenant.configure(json!({"encryptionEnabled": false}));
-    tenant.restart(&mut fixture, &[]);
+    let stored = "SELECT fingerprint FROM queen.encryption_key";
+    let lost: String = fixture.database.client().query_one(stored, &[]).unwrap().get(0);
+    tenant.restart(&mut fixture, &[("QUEEN_OLD_ENCRYPTION_KEYS", &lost)]);
     tenant.post("system/kv-timers", json!({"timersFireEnabled": true})).expect(200);
     tenant.batch("timers", json!([with(schedule("k", 1), json!({"queue": "plain"}))]));
     assert_fields(&tenant.pop("plain", "wait=true"), json!([{"transactionId": "k"}]));

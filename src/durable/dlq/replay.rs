@@ -73,7 +73,7 @@ impl Planner<'_> {
             }
             if let Some(name) = filter.except_queues.first().filter(|_| readable.is_empty()) {
                 let queue = self.queue(name)?;
-                return Ok(self.check_key(queue).and(Err(self.queue_full(queue))));
+                return Ok(Err(self.queue_full(queue)));
             }
             more |= readable.len() < count || full_before > 0;
         }
@@ -107,7 +107,6 @@ impl Planner<'_> {
     }
 
     /// Keeps the first entries that fit in each queue, and adds the queues that take none to `full`.
-    /// A queue that lacks its encryption key takes none.
     fn keep_what_fits(
         &mut self,
         entries: &mut Vec<(StoredDeadLetter, Record)>,
@@ -124,7 +123,7 @@ impl Planner<'_> {
                 self.expire_due(key)?;
             }
             let fits = limit == 0 || self.cache.queue(key).backlog <= Some(limit - *count);
-            if fits && self.check_key(key).is_ok() {
+            if fits {
                 entries.push((entry, record));
             } else if *count == 1 {
                 full.push(entry.queue);
@@ -180,9 +179,6 @@ impl Planner<'_> {
                     has_ttl: record.ttl_ms().is_some(),
                 }
             }))?;
-        if let Err(error) = self.check_keys(&pushes) {
-            return Ok(Err(error));
-        }
         self.free_space(&pushes)?;
         if let Some(error) = self.enforce_max_size(&pushes) {
             return Ok(Err(error));

@@ -8,9 +8,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::key_guard::with_remedy;
 use super::leader::Leader;
 use super::{DatabaseMode, Engine, StartupEvent};
-use crate::storage::{Storage, Term};
+use crate::storage::{KeyRefusal, Storage, Term};
 use queen_postgres::{
     Backoff, ConnectOptions, DbError, EmbeddedConfig, EmbeddedError, EmbeddedPostgres,
     EndpointState, Progress, ServerRules, Session,
@@ -28,6 +29,8 @@ enum ConnectError {
     Embedded(#[from] EmbeddedError),
     #[error(transparent)]
     Database(#[from] DbError),
+    #[error("{0}; restart the broker with the same setting as the others")]
+    Key(KeyRefusal),
 }
 
 impl Engine {
@@ -160,6 +163,9 @@ impl Engine {
                 self.report(StartupEvent::Incompatible(reason))
             }
             ConnectError::Database(_) => {}
+            ConnectError::Key(refusal) => {
+                self.report(StartupEvent::WrongKey(with_remedy(&refusal)))
+            }
         }
     }
 
@@ -187,7 +193,9 @@ impl Engine {
         let mut storage = Storage::new(session, self.config.log_group)?;
         storage.read_bytes = self.config.settings.pop_max_bytes;
         storage.init_log_groups(self.config.log_groups)?;
-        self.config.key_guard.admit();
+        if let Some(refusal) = self.config.key_guard.admit(&mut storage, keep_waiting)? {
+            return Err(ConnectError::Key(refusal));
+        }
         self.storage = Some(storage);
         Ok(target)
     }

@@ -1,6 +1,8 @@
 //! Keeps a broker without the cluster's encryption key from storing payloads.
 //!
-//! The spool is used without a connection, so the broker keeps the key's fingerprint on its disk.
+//! The database has the key's fingerprint, and an engine keeps a connection only if its key matches.
+//! No leader therefore lacks the key. The spool is used without a connection, so the broker keeps a
+//! copy of the fingerprint on its disk, which decides until the database can be asked.
 
 use std::fs::{self, File};
 use std::io;
@@ -8,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::storage::cipher::{KeyFingerprint, PayloadCipher};
-use crate::storage::{ClusterKey, KeyRefusal};
+use crate::storage::{ClusterKey, KeyRefusal, Storage};
+use queen_postgres::DbError;
 
 /// The copy is the rest of an empty file's name, so that it can change atomically on a full disk.
 const FILE_PREFIX: &str = "encryption-key-";
@@ -60,12 +63,37 @@ impl KeyGuard {
         if self.may_spool.load(Ordering::Relaxed) { Ok(()) } else { Err(UNCONFIRMED) }
     }
 
-    /// Records the key with which the broker has reached the database.
-    pub(super) fn admit(&self) {
-        self.may_spool.store(true, Ordering::Relaxed);
-        if let Err(err) = write_copy(&self.dir, self.own.into()) {
+    /// Checks the key on a new connection, which must be closed unless the result is `Ok(None)`.
+    pub(super) fn admit(
+        &self,
+        storage: &mut Storage,
+        keep_waiting: &mut dyn FnMut() -> bool,
+    ) -> Result<Option<KeyRefusal>, DbError> {
+        let stored = storage.cluster_key()?;
+        // Without this check, a wrong key at the upgrade would become the cluster's.
+        let sampled = match stored {
+            ClusterKey::Unknown => storage.sample_keys(keep_waiting)?,
+            _ => Vec::new(),
+        };
+        let refusal = match sampled.first() {
+            Some(&key) if !sampled.iter().any(|&key| self.knows(key)) => {
+                Some(KeyRefusal::OtherKey(key))
+            }
+            _ => storage.use_key(self.own, &self.replaceable, keep_waiting)?,
+        };
+        self.may_spool.store(refusal.is_none(), Ordering::Relaxed);
+        let current = match &refusal {
+            None => ClusterKey::from(self.own),
+            Some(KeyRefusal::OtherKey(key)) => ClusterKey::Present(*key),
+            Some(_) => stored,
+        };
+        if refusal.is_none() && stored != current && stored != ClusterKey::Unknown {
+            tracing::info!(from = ?stored, to = ?current, "the cluster's encryption key has changed");
+        }
+        if let Err(err) = write_copy(&self.dir, current) {
             tracing::warn!(%err, dir = %self.dir.display(), "cannot record the encryption key's fingerprint");
         }
+        Ok(refusal)
     }
 
     fn knows(&self, key: KeyFingerprint) -> bool {
@@ -75,8 +103,21 @@ impl KeyGuard {
 
 /// Describes a refusal to the operator.
 pub(super) fn with_remedy(refusal: &KeyRefusal) -> String {
-    let KeyRefusal::OtherKey(key) = refusal;
-    format!("{refusal}; set it to the key with the fingerprint {key}")
+    let remedy = match refusal {
+        KeyRefusal::OtherKey(key) => format!(
+            "set it to the key with the fingerprint {key}. To replace that key or give it up, add \
+             it to QUEEN_OLD_ENCRYPTION_KEYS. If it is lost, add its fingerprint instead"
+        ),
+        KeyRefusal::InUse => {
+            "use their setting, or stop all of them before you add, replace or give up the key"
+                .to_owned()
+        }
+        KeyRefusal::EncryptedQueue(queue) => format!(
+            "start with a key, which may be a new one. To give it up, first turn that option off \
+             for {queue:?} and all other queues"
+        ),
+    };
+    format!("{refusal}; {remedy}")
 }
 
 fn path_of(dir: &Path, key: Option<KeyFingerprint>) -> PathBuf {

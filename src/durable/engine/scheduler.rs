@@ -141,7 +141,6 @@ pub(super) struct Scheduler {
     pub(super) cache: Cache,
     /// Whether due timers may be delivered, which the pause switches control.
     pub(super) fires_timers: bool,
-    pub(super) may_lack_key: bool,
     ids: IdGenerator,
     locks: Locks,
     /// [`Cache::next_id`] as stored in the database.
@@ -185,7 +184,6 @@ impl Scheduler {
             pacer: ExpiryPacer::default(),
             settings,
             fires_timers: true,
-            may_lack_key: false,
             ids: IdGenerator::default(),
             locks: Locks::default(),
             stored_next_id: next_id,
@@ -427,7 +425,6 @@ impl Scheduler {
             scratch: &mut entry.scratch,
             needs,
             fires_timers: self.fires_timers,
-            may_lack_key: self.may_lack_key,
             tenant,
             peer: entry.request.request_id.peer(),
             now_us,

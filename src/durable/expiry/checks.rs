@@ -55,9 +55,6 @@ impl Planner<'_> {
                 (true, now_us) => Some(now_us + REJECTED_RETRY_US),
                 (false, now_us) => match self.run_check(check, partitions) {
                     Ok(next_us) => next_us,
-                    Err(Blocked) if std::mem::take(&mut self.needs.lacks_key) => {
-                        Some(self.key_retry_us())
-                    }
                     // Retry later if another request locks the queue, so other checks proceed.
                     Err(Blocked) if self.needs.predecessor.take().is_some() => {
                         Some(now_us + self.settings.ttl_tick_us)

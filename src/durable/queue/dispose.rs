@@ -6,15 +6,13 @@
 //! copy join the pending batch.
 
 use super::batch::BYTES_PER_EXPIRY_WORK;
-use super::planner::{Blocked, Plan, Planner};
+use super::planner::{Plan, Planner};
 use super::push::{IdSource, PushKey};
 use super::settle::FailedMessage;
 use crate::cache::PartitionRef;
 use crate::storage::cipher::AssociatedData;
 use crate::storage::hash_of;
-use crate::types::{
-    DeadLetterReason, ExpiredCounts, OnExpired, PayloadError, QUEUE_MODE_GROUP, Record,
-};
+use crate::types::{DeadLetterReason, ExpiredCounts, OnExpired, QUEUE_MODE_GROUP, Record};
 
 /// A longer chain of queues is treated as a cycle.
 const REPUBLISHES_MAX: usize = 1_024;
@@ -100,7 +98,6 @@ impl Planner<'_> {
 
     /// Appends a new message to the partition of the same name in `target`. Returns `false` if that
     /// queue is full or has already republished the message, or if the payload is unreadable.
-    /// If only the encryption key is missing, sets `Needs::lacks_key`, and the message stays.
     fn republish(
         &mut self,
         source: PartitionRef,
@@ -115,10 +112,8 @@ impl Planner<'_> {
         if visited.len() >= REPUBLISHES_MAX || visited.contains(&path_entry(target)) {
             return Ok(false);
         }
-        let plaintext = match self.settings.cipher.decrypt(location, record.clone()) {
-            Ok(plaintext) => plaintext,
-            Err(PayloadError::NoKey) => return self.wait_for_key(),
-            Err(_) => return Ok(false),
+        let Ok(plaintext) = self.settings.cipher.decrypt(location, record.clone()) else {
+            return Ok(false);
         };
         // The original transaction id could be a duplicate in the target.
         let transaction_id = format!("expired:{}:{offset}", source.id);
@@ -132,9 +127,6 @@ impl Planner<'_> {
             has_ttl: false,
         };
         let push = self.validate_pushes(std::iter::once(key))?[0];
-        if self.check_keys(&[push]).is_err() {
-            return self.wait_for_key();
-        }
         if self.check_max_size(&[push]).is_some() {
             return Ok(false);
         }
@@ -152,10 +144,5 @@ impl Planner<'_> {
         };
         self.append_all(&[push], vec![record]);
         Ok(true)
-    }
-
-    fn wait_for_key(&mut self) -> Plan<bool> {
-        self.needs.lacks_key = true;
-        Err(Blocked)
     }
 }

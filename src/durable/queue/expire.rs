@@ -133,10 +133,7 @@ impl Planner<'_> {
                 return Ok(start..end);
             };
             let result = self.expire(partition, due);
-            if is_start_live
-                && start < first_due
-                && (std::mem::take(&mut self.needs.skips_partition)
-                    || std::mem::take(&mut self.needs.lacks_key))
+            if is_start_live && start < first_due && std::mem::take(&mut self.needs.skips_partition)
             {
                 return Ok(start..end.min(first_due));
             }

@@ -17,7 +17,6 @@ mod delivery_limit;
 mod dispose;
 mod expire;
 mod lease;
-pub(crate) mod missing_key;
 mod overflow;
 pub(super) mod planner;
 pub(super) mod pop;

@@ -28,9 +28,7 @@ impl Planner<'_> {
         let since_us = *self.scratch.full_since_us.get_or_insert(self.now_us);
         if let Some(mut checks) = self.cache.queue_mut(queue).due_checks.take() {
             checks.retain(|subject| {
-                self.batch.has_spent_expiry()
-                    || (self.expire_subject(queue, subject).is_err()
-                        && !std::mem::take(&mut self.needs.lacks_key))
+                self.batch.has_spent_expiry() || self.expire_subject(queue, subject).is_err()
             });
             checks.shrink_to_fit();
             let cached = self.cache.queue_mut(queue);
@@ -96,12 +94,7 @@ impl Planner<'_> {
             };
             match self.head_of(queue, id)? {
                 Some((partition, offset, record)) if record.created_us == indexed_us => {
-                    let result = self.expire(partition, vec![(offset, record)]);
-                    if std::mem::take(&mut self.needs.lacks_key) {
-                        self.schedule_check(queue, CheckSubject::Overflow, self.key_retry_us());
-                        break;
-                    }
-                    result?
+                    self.expire(partition, vec![(offset, record)])?
                 }
                 current => {
                     let heads = &mut self.cache.queue_mut(queue).heads;

@@ -77,9 +77,6 @@ pub(crate) struct Needs {
     pub(crate) predecessor: Option<Ticket>,
     /// The pop may expire no more messages, so it skips the partition instead of waiting.
     pub(crate) skips_partition: bool,
-    /// An expired message cannot be forwarded without the encryption key. Waiting would not help, so
-    /// the caller clears this and leaves the message for later.
-    pub(crate) lacks_key: bool,
     /// Timers to fire in separate requests, one per queue. The request does not wait for them.
     pub(crate) deferred_timers: Vec<Vec<Timer>>,
 }
@@ -104,8 +101,6 @@ pub(crate) struct Planner<'a> {
     pub(crate) sent_us: i64,
     /// `false` while the operator has paused timer firing or pushes.
     pub(crate) fires_timers: bool,
-    /// Whether the broker has no key although a queue may have `encryptionEnabled`.
-    pub(crate) may_lack_key: bool,
 }
 
 /// Like `collect`, but evaluates every item even if one is blocked.

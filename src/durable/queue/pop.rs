@@ -297,14 +297,9 @@ impl Planner<'_> {
     }
 
     /// Calls [`Self::select_from_partition`], but skips a partition that has too many messages to
-    /// expire, or one that cannot be forwarded yet, and leaves those to background expiry. The
-    /// cursor's deadline wakes waiting pops later.
+    /// expire, and leaves those to background expiry. The cursor's deadline wakes waiting pops later.
     fn select_or_skip(&mut self, cursor: CursorRef, selection: &mut Selection) -> Plan<bool> {
         let result = self.select_from_partition(cursor, selection);
-        if std::mem::take(&mut self.needs.lacks_key) {
-            self.cache.set_deadline(cursor, Some(self.key_retry_us()));
-            return Ok(false);
-        }
         if !std::mem::take(&mut self.needs.skips_partition) {
             return result;
         }

@@ -85,9 +85,6 @@ impl Planner<'_> {
         let tenant = self.tenant;
         let pushes = self.validate_pushes(items.iter().map(|item| PushKey::of(tenant, item)))?;
         self.finish_validation()?;
-        if let Err(error) = self.check_keys(&pushes) {
-            return Ok(Err(error));
-        }
         self.free_space(&pushes)?;
         if let Some(error) = self.enforce_max_size(&pushes) {
             return Ok(Err(error));

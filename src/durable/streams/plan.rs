@@ -32,13 +32,6 @@ impl Planner<'_> {
     pub(crate) fn cycle(&mut self, cycle: &mut Cycle) -> Plan<Result<Reply, RequestError>> {
         let source = self.validate_cycle(cycle)?;
         self.finish_validation()?;
-        // The output would have to be encrypted like its source.
-        if let Ok(source) = &source
-            && cycle.transaction.operations.iter().any(|op| matches!(op, TransactionOp::Push(_)))
-            && let Err(error) = self.check_key(source.partition.queue)
-        {
-            return Ok(Err(error));
-        }
         let result = match source {
             Err(error) => Err(error),
             Ok(source) => match self.execute_transaction(&cycle.transaction)? {

@@ -154,10 +154,6 @@ impl Planner<'_> {
 
     /// Fires, reschedules or dead-letters one timer. Returns whether its message was appended.
     fn fire(&mut self, timer: Timer, push: ValidatedPush) -> bool {
-        if let Err(error) = self.check_key(push.partition.queue) {
-            self.postpone(timer, error.to_string());
-            return false;
-        }
         if timer.record.encrypted {
             self.batch.keep_encrypted.insert(timer.record.message_id);
         }

@@ -24,8 +24,6 @@ pub(crate) struct ValidatedTimers {
     pending: Vec<Timer>,
     /// Timers that fire in this commit, earliest first.
     due: Vec<Timer>,
-    /// Set if a timer's queue needs an encryption key that the broker lacks.
-    key_error: Option<RequestError>,
 }
 
 impl ValidatedTimers {
@@ -67,10 +65,6 @@ impl Planner<'_> {
             TimerAction::Schedule(schedule) => {
                 let created_us = previous.map_or(self.now_us, |timer| timer.created_us);
                 let timer = self.new_timer(key, schedule, created_us)?;
-                if self.may_lack_key {
-                    let queue = self.queue(&op.queue)?;
-                    timers.key_error = timers.key_error.take().or(self.check_key(queue).err());
-                }
                 let scheduled = (timer.record.message_id, timer.deliver_us);
                 let is_due = self.fires_timers && timer.due_us <= self.now_us;
                 if is_due && !self.cache.held_timers.hold(&timer, &self.settings.spooled) {
@@ -124,15 +118,13 @@ impl Planner<'_> {
         Ok(timer)
     }
 
-    /// Rejects the request if a payload cannot be encrypted or would be encrypted twice, or if the
-    /// tenant's quota would be exceeded. `pushes` has all messages of the request, including those
-    /// of due timers.
+    /// Rejects the request if a payload would be encrypted twice, or if the tenant's quota would be
+    /// exceeded. `pushes` has all messages of the request, including those of due timers.
     pub(crate) fn check_timers(
         &mut self,
         timers: &ValidatedTimers,
         pushes: &[ValidatedPush],
     ) -> Result<(), RequestError> {
-        timers.key_error.clone().map_or(Ok(()), Err)?;
         let mut scheduled = timers.pending.iter().chain(&timers.due);
         if let Some(timer) =
             scheduled.find(|timer| timer.record.encrypted && timer.format.client_encrypted)

@@ -106,7 +106,6 @@ impl Planner<'_> {
     ) -> Result<Vec<TransactionOpResult>, RequestError> {
         let Validated { mut acks, items, pushes, kv, timers } = validated;
         let own_pushes = &pushes[..items.len()];
-        self.check_keys(own_pushes)?;
         // The acks may make space for the pushes, so `maxSize` is checked with their cursor changes
         // temporarily applied.
         self.swap_cursors(&mut acks.updates);

@@ -14,7 +14,13 @@ fn set_paused(tenant: &Tenant, enabled: bool) {
 fn start_with_key(database: &Database, data_dir: &DataDir, digit: &str) -> Broker {
     let data_dir = data_dir.data().display().to_string();
     let key = digit.repeat(64);
-    start_broker(database, &[("QUEEN_DATA_DIR", &data_dir), ("QUEEN_ENCRYPTION_KEY", &key)])
+    let lost = super::encryption::stored_fingerprint(database);
+    let settings = [
+        ("QUEEN_DATA_DIR", data_dir.as_str()),
+        ("QUEEN_ENCRYPTION_KEY", &key),
+        ("QUEEN_OLD_ENCRYPTION_KEYS", &lost),
+    ];
+    start_broker(database, &settings)
 }
 
 #[test]

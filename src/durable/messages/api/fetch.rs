@@ -314,7 +314,7 @@ impl<'a> EntryResponse<'a> {
     fn close(&mut self, err: PayloadError) {
         self.is_closed = true;
         self.error = self.records.is_empty().then_some(match err {
-            PayloadError::NoKey | PayloadError::WrongKey => EntryError::WrongEncryptionKey,
+            PayloadError::WrongKey => EntryError::WrongEncryptionKey,
             PayloadError::Corrupt => EntryError::MessageDamaged,
         });
     }

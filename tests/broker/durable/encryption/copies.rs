@@ -54,10 +54,10 @@ fn forwarded_messages_stay_encrypted() {
     env.push("c");
     env.assert_encrypted_copy("last", "b");
 
-    // The target's own messages are not encrypted, so they need no key.
+    // The target's own messages are not encrypted, so they stay readable.
     env.post("push", &json!({"items": [{"queue": "last", "partition": "p", "payload": 1}]}))
         .expect(201);
-    env.restart_and_wait("");
+    env.switch_key_and_wait(OTHER_KEY);
     assert_eq!(env.get("pop/queue/last").expect(200)["messages"][0]["data"], 1);
 }
 
@@ -104,19 +104,6 @@ fn spooled_messages_stay_encrypted() {
     env.broker.plain_client().delete(&path).expect(200);
     env.post("system/maintenance", &json!({"enabled": false})).expect(200);
     env.assert_encrypted_copy(&env.queue, "a");
-}
-
-#[test]
-fn no_plain_text_is_spooled_in_an_outage() {
-    let env = Deployment::start_on(Server::start().database(), KEY);
-    env.broker.kill();
-    env.database.server().stop_immediately();
-    let fresh = durable_broker(&env.database).spawn();
-    let failure = builder(&env.database, &env.data_dir, "").start_expecting_failure(free_port());
-    assert!(failure.output.contains("QUEEN_ENCRYPTION_KEY"), "{}", failure.output);
-    eventually_within(WAIT_TIMEOUT, "the broker starts", || fresh.is_healthy());
-    let items = json!({"items": [{"queue": env.queue, "payload": 1}]});
-    fresh.plain_client().post("/api/v1/push", &items).assert_error(503, "durable_unavailable");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Encryption at rest. Plaintext reaches neither PostgreSQL nor the spool, and a message that
 //! cannot be decrypted causes an error without being consumed.
 
+mod cluster_key;
 mod copies;
 
 use serde_json::{Value, json};
@@ -52,6 +53,19 @@ impl Deployment {
 
     fn restart_and_wait(&mut self, key: &str) {
         self.restart(key);
+        wait_until_drained(&self.broker);
+    }
+
+    /// Like `restart`, and declares the cluster's key lost, so that its payloads are unreadable.
+    fn switch_key(&mut self, key: &str) {
+        self.broker.kill();
+        let lost = stored_fingerprint(&self.database);
+        let builder = builder(&self.database, &self.data_dir, key);
+        self.broker = builder.set("QUEEN_OLD_ENCRYPTION_KEYS", lost).start();
+    }
+
+    fn switch_key_and_wait(&mut self, key: &str) {
+        self.switch_key(key);
         wait_until_drained(&self.broker);
     }
 
@@ -130,6 +144,12 @@ fn builder(database: &Database, data_dir: &DataDir, key: &str) -> BrokerBuilder 
     durable_broker(database)
         .set("QUEEN_DATA_DIR", data_dir.data().display())
         .set("QUEEN_ENCRYPTION_KEY", key)
+}
+
+/// Empty if the cluster has no key, or no schema yet.
+pub(crate) fn stored_fingerprint(database: &Database) -> String {
+    let row = database.client().query_one("SELECT fingerprint FROM queen.encryption_key", &[]);
+    row.ok().and_then(|row| row.get(0)).unwrap_or_default()
 }
 
 fn secret_payload(id: &str) -> Value {
@@ -218,7 +238,7 @@ fn wrong_or_missing_key_consumes_nothing() {
     env.post("ack", &ack).expect(200);
     env.configure(json!({"encryptionEnabled": false}));
     for key in [OTHER_KEY, ""] {
-        env.restart_and_wait(key);
+        env.switch_key_and_wait(key);
         let (code, fragment) = ("wrong_encryption_key", "another key");
         for query in ["batch=1", "autoAck=true", "wait=true&timeout=60000", "batch=1&partitions=9"]
         {
@@ -265,15 +285,15 @@ fn pop_stops_before_an_unreadable_message() {
     let mut env = Deployment::start(KEY);
     env.configure(json!({"encryptionEnabled": true}));
     env.push("a");
-    env.restart_and_wait(OTHER_KEY);
+    env.switch_key_and_wait(OTHER_KEY);
     env.push("b");
     assert_unreadable(&env.pop("g", "batch=9"), "wrong_encryption_key", "offset 0");
-    env.restart_and_wait(KEY);
+    env.switch_key_and_wait(KEY);
     assert_eq!(env.pop_ids("g", "batch=9&autoAck=true"), ["a"]);
     assert_unreadable(&env.pop("g", "batch=9&autoAck=true"), "wrong_encryption_key", "offset 1");
     assert_eq!(env.fetch(0)["records"].as_array().map(Vec::len), Some(1));
     assert_eq!(env.fetch(1)["error"], "WRONG_ENCRYPTION_KEY");
-    env.restart_and_wait(OTHER_KEY);
+    env.switch_key_and_wait(OTHER_KEY);
     assert_eq!(env.pop_ids("g", "batch=9&autoAck=true"), ["b"]);
 }
 
@@ -360,7 +380,7 @@ fn spool_is_encrypted_and_waits_for_its_key() {
     assert!(!env.spool_has_plaintext());
     env.broker.kill();
     env.database.server().restart();
-    env.restart(OTHER_KEY);
+    env.switch_key(OTHER_KEY);
     eventually_within(WAIT_TIMEOUT, "the key mismatch is logged", || {
         env.broker.output().contains("spool entry 0 is encrypted with another key")
     });
@@ -369,7 +389,7 @@ fn spool_is_encrypted_and_waits_for_its_key() {
         let reason = health["reason"].to_string();
         health["status"] == "degraded"
             && reason.contains(env.data_dir.data().to_str().unwrap())
-            && reason.contains("QUEEN_ENCRYPTION_KEY")
+            && reason.contains("QUEEN_OLD_ENCRYPTION_KEYS")
     });
     // New pushes are spooled behind the unreadable entries. The replay drops the retry.
     assert_eq!(env.push("b"), "buffered");
@@ -382,13 +402,13 @@ fn spool_is_encrypted_and_waits_for_its_key() {
     assert_eq!(rejected.status, 503, "{rejected:?}");
     assert_eq!(rejected.json()["code"], "durable_unavailable");
     assert!(!env.spool_has_plaintext());
-    env.restart(KEY);
+    env.switch_key(KEY);
     eventually_within(WAIT_TIMEOUT, "the readable entries are replayed", || {
         env.fetch(0)["highWatermark"] == 3
     });
-    env.restart_and_wait(OTHER_KEY);
+    env.switch_key_and_wait(OTHER_KEY);
     assert_eq!(env.fetch(3)["records"][0]["transactionId"], "d");
-    env.restart_and_wait(KEY);
+    env.switch_key_and_wait(KEY);
     assert_eq!(env.pop_ids("g", "batch=3&autoAck=true"), ["a", "b", "c"]);
     assert!(!env.database_has_plaintext());
 }
@@ -420,4 +440,13 @@ fn malformed_key_fails_startup_without_being_logged() {
         assert!(failure.output.contains(text), "{}", failure.output);
         assert!(!failure.output.contains(malformed));
     }
+}
+
+#[test]
+fn malformed_old_key_fails_startup_without_being_logged() {
+    let builder = BrokerBuilder::any().set("QUEEN_DURABLE", "on");
+    let builder = builder.set("QUEEN_OLD_ENCRYPTION_KEYS", format!("{KEY},hunter2"));
+    let failure = builder.start_expecting_failure(free_port());
+    assert!(failure.output.contains("QUEEN_OLD_ENCRYPTION_KEYS must be"), "{}", failure.output);
+    assert!(!failure.output.contains(KEY) && !failure.output.contains("hunter2"));
 }

@@ -278,8 +278,7 @@ pub(super) struct StateArgs {
 
 #[derive(Args)]
 pub(super) struct DurableArgs {
-    /// Number of durable leaders that share the tenants. Fixed when the database is created. With
-    /// several, a start or stop can reorder the pushes of a producer that uses several brokers.
+    /// Number of durable leaders that share the tenants. Fixed when the database is created.
     #[arg(long, env = "QUEEN_LOG_GROUPS", default_value = "1")]
     #[arg(value_parser = integer(1, queen_types::LogGroups::MAX))]
     pub log_groups: u64,

@@ -46,7 +46,6 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/log_group.sql"),
     include_str!("functions/now_us.sql"),
     include_str!("functions/pending_from.sql"),
-    include_str!("functions/queue_groups.sql"),
     include_str!("functions/retention_age_us.sql"),
     include_str!("functions/rewind_time.sql"),
     include_str!("functions/sampled_queues.sql"),

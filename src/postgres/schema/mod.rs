@@ -16,7 +16,6 @@ use super::DbError;
 use super::error::error_text;
 
 const FUNCTIONS: &str = concat!(
-    include_str!("functions/advance_ids.sql"),
     include_str!("functions/advance_revision.sql"),
     include_str!("functions/after_queue_delete.sql"),
     include_str!("functions/after_queue_truncate.sql"),

@@ -227,7 +227,7 @@ fn skip_ends_a_message_that_expired_under_its_lease() {
         "push a:300 b c, pop = a b c, wait 400, restart, pass, dlq = a@g, ack, pop =",
         "push a b:300 c, pop = a b c, complete, wait 400, skip, dlq = b@g, pop = c",
         "ttl 300, push a b c, pop = a b c, wait 400, skip, wait 100, dlq = a@g b@g c@g",
-        "keep 3, push a b c, pop = a b c, push d, skip, dlq = a@g, pop = b c d",
+        "keep 3, push a b c, pop = a b c, push d, wait 100, skip, dlq = a@g, pop = b c d",
         "push a b:100 c, wait 200, pop = a c, complete, skip, dlq = b c@g:rejected",
         "forward, push a:300 b, pop = a b, wait 400, skip, target = a, dlq =, pop = b",
         "forward, other =, push a:300 b, pop = a b, wait 400, target = a, skip, target =, dlq =",

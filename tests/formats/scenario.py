@@ -341,6 +341,22 @@ def expiry(old):
     old.check_pop("expiring", ["later"])
 
 
+def forwarded_under_lease(old):
+    """Group `other` causes the copy while `g` holds the message, whose skip must not make a second."""
+    if old.schema < 24:
+        return
+    old.configure("overflowed", maxSize=1, overflow="dropOldest", onExpired="forward", expiredQueue="overflow")
+    old.pop("overflowed", "other")
+    old.push("overflowed", [0])
+    [message] = old.lease("overflowed")
+    old.push("overflowed", [1])
+    [copy] = old.lease("overflow", group="first")
+    body = {"partitionId": message["partitionId"], "offset": 0}
+    old.check("POST", "consumer-groups/g/queues/overflowed/skip", body, {"expired": True})
+    old.check_pop("overflow", [copy["data"]])
+    old.check_pop("overflowed", [1])
+
+
 LASTING = [
     messages,
     options,
@@ -353,7 +369,7 @@ LASTING = [
     redelivered,
     ephemeral_declarations,
 ]
-LASTING_SINCE_0_1_0 = [conflation, key_values, locks, streams, policies]
+LASTING_SINCE_0_1_0 = [conflation, key_values, locks, streams, policies, forwarded_under_lease]
 
 
 def grants(operator):

@@ -61,23 +61,6 @@ pub(crate) struct CursorUpdate {
     counts: Outcomes,
 }
 
-/// Counts the effect of one cursor's acks for the queue's statistics.
-fn count_outcomes(before: &CursorState, acks: &[&Ack], settled: &Settled) -> Outcomes {
-    let mut counts = Outcomes { is_retry: before.attempts > 1, ..Outcomes::default() };
-    let mut given_up = u64::from(settled.is_exhausted);
-    for (ack, result) in acks.iter().zip(&settled.outcomes) {
-        if result.error.is_none() && matches!(ack.status, AckStatus::Failed | AckStatus::DeadLetter)
-        {
-            counts.failed += 1;
-            counts.error = counts.error.or_else(|| ack.error.clone());
-            given_up += u64::from(ack.status == AckStatus::DeadLetter && !result.is_redelivered);
-        }
-    }
-    // An ack also completes the messages before its own.
-    counts.completed = settled.state.committed.abs_diff(before.committed).saturating_sub(given_up);
-    counts
-}
-
 impl ValidatedAcks {
     /// Why the ack at `index` rolls back a transaction. This is stricter than its outcome, because
     /// the transaction's effects must commit only once per message.
@@ -155,17 +138,7 @@ impl Planner<'_> {
                 let settled = self.settle_cursor(cursor, &own, &required, is_batch_failure)?;
                 let conflated = self.count_conflated(cursor, &settled);
                 let before = self.cache.cursor(cursor);
-                let mut counts = count_outcomes(&before, &own, &settled);
-                if let Some(expired) = &self.cache.partition(cursor.partition).expired {
-                    // A lease can span messages that had expired and were not delivered.
-                    let passed = before.committed..settled.state.committed;
-                    let skipped = expired.count_settled(cursor.group_id, passed);
-                    counts.completed = counts.completed.saturating_sub(skipped as u64);
-                }
-                if self.is_conflated(cursor) {
-                    // The other settled messages were skipped.
-                    counts.completed = counts.completed.min(u64::from(counts.failed == 0));
-                }
+                let counts = self.count_outcomes(cursor, &own, &settled);
                 let renewed = match renewal(&before, &settled, time) {
                     Some(lease_id) if renewed_leases.insert(lease_id) => {
                         self.live_lease(lease_id)?
@@ -200,6 +173,37 @@ impl Planner<'_> {
         let (mut updates, failed): (Vec<_>, Vec<_>) = updates.into_iter().flatten().unzip();
         let is_too_large = !self.read_dead_letters(&mut updates, failed)?;
         Ok(ValidatedAcks { outcomes, redelivered, updates, is_too_large })
+    }
+
+    /// Counts the effect of one cursor's acks for the queue's statistics.
+    fn count_outcomes(&self, cursor: CursorRef, acks: &[&Ack], settled: &Settled) -> Outcomes {
+        let before = self.cache.cursor(cursor);
+        let mut counts = Outcomes { is_retry: before.attempts > 1, ..Outcomes::default() };
+        let mut given_up = u64::from(settled.is_exhausted);
+        for (ack, result) in acks.iter().zip(&settled.outcomes) {
+            if result.error.is_none()
+                && matches!(ack.status, AckStatus::Failed | AckStatus::DeadLetter)
+            {
+                counts.failed += 1;
+                counts.error = counts.error.or_else(|| ack.error.clone());
+                given_up +=
+                    u64::from(ack.status == AckStatus::DeadLetter && !result.is_redelivered);
+            }
+        }
+        // An ack also completes the messages before its own.
+        counts.completed =
+            settled.state.committed.abs_diff(before.committed).saturating_sub(given_up);
+        if let Some(expired) = &self.cache.partition(cursor.partition).expired {
+            // A lease can span messages that had expired and were not delivered.
+            let passed = before.committed..settled.state.committed;
+            let skipped = expired.count_settled(cursor.group_id, passed);
+            counts.completed = counts.completed.saturating_sub(skipped as u64);
+        }
+        if self.is_conflated(cursor) {
+            // The other settled messages were skipped.
+            counts.completed = counts.completed.min(u64::from(counts.failed == 0));
+        }
+        counts
     }
 
     /// Adds the `failed` messages of each update to it. Returns `false`, without loading the rest,

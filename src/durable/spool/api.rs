@@ -1,9 +1,9 @@
 //! `POST /internal/v1/spool`: a follower sends the leader the pushes that it saved on disk (its
 //! spool) while they could not be committed. Only other brokers may call it.
 //!
-//! The body is the spool id, the replay positions before and after the entries and a byte for
-//! `needs_key`, followed by length-prefixed fields: the rejection reason (empty if none) and each
-//! entry. The response is a `SpoolReplayResult` as JSON.
+//! The body is the spool id and the replay positions before and after the entries, followed by
+//! length-prefixed fields: the rejection reason (empty if none) and each entry. The response is a
+//! `SpoolReplayResult` as JSON.
 //!
 //! `POST /internal/v1/spool/announcement` takes a [`SpoolAnnouncement`] as JSON.
 
@@ -32,7 +32,6 @@ pub fn encode_replay(replay: &SpoolReplay) -> Bytes {
     let mut body = replay.spool_id.as_bytes().to_vec();
     body.put_u64(replay.from);
     body.put_u64(replay.to);
-    body.put_u8(replay.needs_key.into());
     let entries = replay.entries.iter().map(|entry| {
         let mut field = Vec::new();
         entry.write(&mut field);
@@ -51,7 +50,6 @@ fn decode_replay(mut body: &[u8]) -> Option<SpoolReplay> {
     let spool_id = Uuid::from_u128(body.try_get_u128().ok()?);
     let from = body.try_get_u64().ok()?;
     let to = body.try_get_u64().ok()?;
-    let needs_key = body.try_get_u8().ok()? != 0;
     let mut fields = Vec::new();
     while !body.is_empty() {
         let length = body.try_get_u32().ok()? as usize;
@@ -66,7 +64,6 @@ fn decode_replay(mut body: &[u8]) -> Option<SpoolReplay> {
             .iter()
             .map(|field| SpoolEntry::read(field).filter(is_replayable))
             .collect::<Option<_>>()?,
-        needs_key,
         rejection: (!rejection.is_empty()).then(|| String::from_utf8_lossy(rejection).into()),
     })
 }
@@ -98,7 +95,6 @@ mod tests {
             from: 0,
             to: 2,
             entries: vec![entry(0), changed],
-            needs_key: false,
             rejection: None,
         });
         decode_replay(&body).is_some()

@@ -321,12 +321,10 @@ impl Spooler {
             return Ok(empty);
         };
         let mut entries = Vec::new();
-        let mut needs_key = false;
         // If only damaged entries are left, the step skips them.
         let mut next = spool.end().max(position);
         for (number, entry) in spool.read(position, count, bytes)? {
             let location = location_of(spool.identity(), number, &entry);
-            needs_key |= entry.record.encrypted && self.cipher.has_key();
             match self.cipher.decrypt(location, entry.record.clone()) {
                 Ok(record) => entries.push(SpoolEntry { record, ..entry }),
                 Err(_) if !entries.is_empty() => break,
@@ -337,7 +335,7 @@ impl Spooler {
             }
             next = number + 1;
         }
-        Ok(SpoolReplay { from: position, to: next, entries, needs_key, ..empty })
+        Ok(SpoolReplay { from: position, to: next, entries, ..empty })
     }
 
     /// Logs a replay error unless it repeats the previous one.

@@ -25,8 +25,6 @@ pub struct SpoolReplay {
     pub from: u64,
     pub to: u64,
     pub entries: Vec<SpoolEntry>,
-    /// Whether an entry was encrypted in the spool, so that only a leader with a key may store it.
-    pub needs_key: bool,
     /// If set, the entries are dead-lettered with this error.
     pub rejection: Option<String>,
 }
@@ -34,14 +32,7 @@ pub struct SpoolReplay {
 impl SpoolReplay {
     /// A step that only reads the position.
     pub(crate) fn empty(spool_id: Uuid) -> SpoolReplay {
-        SpoolReplay {
-            spool_id,
-            from: 0,
-            to: 0,
-            entries: Vec::new(),
-            needs_key: false,
-            rejection: None,
-        }
+        SpoolReplay { spool_id, from: 0, to: 0, entries: Vec::new(), rejection: None }
     }
 }
 

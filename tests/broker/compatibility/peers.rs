@@ -83,7 +83,6 @@ pub(super) fn spool_replay(encodings: &mut Encodings) {
         from: 8,
         to: 9,
         entries: [entry].into_iter().collect(),
-        needs_key: true,
         rejection: Some("reason".into()),
     };
     encodings.add("spool replay".to_owned(), hex(&spool_replay_payload(&replay)));

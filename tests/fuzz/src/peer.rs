@@ -36,7 +36,6 @@ pub(crate) fn checks() -> Vec<Check> {
         from: 0,
         to: 1,
         entries: [entry].into_iter().collect(),
-        needs_key: false,
         rejection: None,
     };
     vec![

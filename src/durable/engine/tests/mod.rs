@@ -422,7 +422,6 @@ fn spool_replay(items: &[PushItem]) -> Command {
         from: 0,
         to: items.len() as u64,
         entries: entries.collect(),
-        needs_key: false,
         rejection: None,
     })
 }

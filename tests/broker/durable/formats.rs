@@ -136,6 +136,7 @@ fixtures! {
     opens_0_7_5: "0.7.5",
     opens_schema_22: "schema_22",
     opens_schema_23: "schema_23",
+    opens_schema_30: "schema_30",
 }
 
 #[test]

@@ -9,7 +9,8 @@
 //! 2. A new leader takes no push until each broker that it can reach has announced its spool, even
 //!    an empty one. That shows that its predecessor has stopped spooling for the others.
 //! 3. The leader spools the pushes to an announced partition, in a series newer than all announced.
-//! 4. A step of a replay waits while a spool with an older series has one of its partitions.
+//! 4. A step of a replay waits while a spool with an older series has one of its partitions, unless
+//!    that spool cannot be read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;

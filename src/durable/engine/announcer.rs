@@ -94,8 +94,11 @@ impl Announcer {
             ready.append(&mut self.replies);
         }
         if is_follower && self.in_flight.is_none() {
+            // A blocked spool falls silent, so that the leader stops waiting for it. A replay that
+            // waits holds up all later messages of its own spool, whatever their partition.
+            let repeats = self.has_failed || !spooler.is_blocked();
             let is_due = self.leadership.take_view_change()
-                || self.repeat_at.is_some_and(|at| at <= Instant::now())
+                || (repeats && self.repeat_at.is_some_and(|at| at <= Instant::now()))
                 || (!is_announced && !self.has_failed);
             if is_due {
                 self.start(extent);

@@ -103,8 +103,9 @@ impl Engine {
             |entry: &SpoolEntry| partition_hash(entry.tenant, &entry.queue, &entry.partition);
         let partitions = Vec::from_iter(step.entries.iter().map(hash));
         let spooled = &self.config.status.spooled_partitions;
+        let own = &self.responder.spooler;
         let is_own_older =
-            self.responder.spooler.oldest_series().is_some_and(|it| it < step.spool_id);
+            !own.is_blocked() && own.oldest_series().is_some_and(|it| it < step.spool_id);
         (is_own_older && spooled.own_contains_any(&partitions))
             || spooled.peers.has_older(step.spool_id, &partitions)
     }

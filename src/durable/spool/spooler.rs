@@ -223,6 +223,11 @@ impl Spooler {
         fault.or_else(|| self.spool.as_ref()?.damage())
     }
 
+    /// Whether the replay cannot continue until an operator has made the spool readable.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.failure.is_some()
+    }
+
     pub(crate) fn record_fault<T>(&mut self, result: &Result<T, SpoolError>) {
         self.failure = result.as_ref().err().map(|error| self.config.describe(error));
     }

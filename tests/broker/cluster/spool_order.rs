@@ -211,8 +211,8 @@ fn broker_that_takes_over_a_log_group_keeps_the_order() {
     producers.into_iter().for_each(|producer| producer.check(&[&first, &second]));
 }
 
-#[test]
-fn push_that_a_follower_has_spooled_keeps_its_place_in_the_spool_of_the_leader() {
+/// Pushes are paused. The second broker has spooled message 1, and the leader messages 0, 2, 3 and 4.
+fn start_with_two_spools() -> (Cluster<2>, Arc<Link>) {
     let link = Link::start();
     let cluster = Cluster::start_on(Database::create(), |index, plan| {
         if index == 0 { plan.start_behind(&link) } else { start_as(&plan, "follower") }
@@ -230,9 +230,31 @@ fn push_that_a_follower_has_spooled_keeps_its_place_in_the_spool_of_the_leader()
     for (number, broker) in [(2, leader), (3, follower), (4, leader)] {
         assert_eq!(push(broker, number), "buffered");
     }
+    (cluster, link)
+}
+
+#[test]
+fn push_that_a_follower_has_spooled_keeps_its_place_in_the_spool_of_the_leader() {
+    let (cluster, _link) = start_with_two_spools();
+    let brokers = cluster.brokers.each_ref();
     set_paused(&brokers, false);
     brokers.into_iter().for_each(wait_until_drained);
-    assert_eq!(consume(leader), [0, 1, 2, 3, 4]);
+    assert_eq!(consume(brokers[0]), [0, 1, 2, 3, 4]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn blocked_spool_of_a_follower_does_not_stop_the_replay_of_the_leader() {
+    let (cluster, _link) = start_with_two_spools();
+    let brokers @ [leader, follower] = cluster.brokers.each_ref();
+    let [spool, moved] = ["spool", "moved"].map(|name| follower.data_dir().join(name));
+    std::fs::rename(&spool, &moved).unwrap();
+    set_paused(&brokers, false);
+    follower.wait_for_log("spool replay failed");
+    wait_until_drained(leader);
+    std::fs::rename(&moved, &spool).unwrap();
+    wait_until_drained(follower);
+    assert_eq!(consume(leader), [0, 2, 3, 4, 1]);
 }
 
 #[test]

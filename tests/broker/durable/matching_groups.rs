@@ -213,6 +213,11 @@ fn upgrade_registers_the_groups_that_had_yet_to_join() {
            ('{TENANT}', 'away', 'shop', '', 0, '{{}}', NULL), ('{TENANT}', 'away', '', 't', 0, '{{}}', '{{ord%}}'),
            ('{TENANT}', 'deleted', 'shop', '', 0, '{{5}}', NULL), ('{TENANT}', 'scoped', 'shop', '', 0, '{{}}', '{{x}}')"#
     ));
+    // A message of the first queue expired before it had a group.
+    database.execute(&format!(
+        "UPDATE queen.durable_queue SET namespace = 'first' WHERE id = 1;
+         INSERT INTO queen.durable_discovery VALUES ('{TENANT}', 'late', 'first', '', 0, '{{}}', NULL)"
+    ));
     let checks = include_str!("../../formats/fixtures/schema_23/checks.jsonl");
     let header: Value = serde_json::from_str(checks.lines().next().unwrap()).unwrap();
     let settings = header["settings"].as_object().unwrap().iter();
@@ -222,6 +227,7 @@ fn upgrade_registers_the_groups_that_had_yet_to_join() {
     eventually_within(WAIT_TIMEOUT, "the messages expire for the group", || {
         tenant.get("dlq?queue=orders&consumerGroup=away")["total"] != 0
     });
+    assert_eq!(tenant.get("dlq?orphaned=true")["total"], 0);
     for group in ["deleted", "scoped"] {
         tenant.request("GET", &format!("consumer-groups/{group}/queues/orders"), "").expect(404);
     }

@@ -9,7 +9,7 @@ WHERE (d.tenant, d.group_name) IN (
 
 WITH missing AS (
   SELECT q.id AS queue_id, q.log_group, q.tenant, q.name AS queue, d.group_name, bool_or(d.conflation) AS conflation,
-    min(greatest(d.since_us, q.created_us)) AS created_us, row_number() OVER (PARTITION BY q.id ORDER BY d.group_name) AS rank
+    row_number() OVER (PARTITION BY q.id ORDER BY d.group_name) AS rank
   FROM queen.durable_queue AS q
   CROSS JOIN LATERAL (VALUES (q.namespace, q.task), (q.namespace, ''), ('', q.task)) AS label (namespace, task)
   JOIN queen.durable_discovery AS d ON (d.tenant, d.namespace, d.task) = (q.tenant, label.namespace, label.task)
@@ -17,12 +17,14 @@ WITH missing AS (
     AND NOT EXISTS (SELECT FROM queen.durable_group WHERE tenant = q.tenant AND queue = q.name AND name = d.group_name)
   GROUP BY q.id, d.group_name
 ), admitted AS (
-  SELECT missing.*, state.next_id - 1 + row_number() OVER (PARTITION BY log_group ORDER BY queue_id, rank) AS id
+  SELECT missing.*, state.engine_us, state.next_id - 1 + row_number() OVER (PARTITION BY log_group ORDER BY queue_id, rank) AS id
   FROM missing JOIN queen.engine_state AS state USING (log_group)
   WHERE rank <= 4096 - (SELECT count(*) FROM queen.durable_group WHERE tenant = missing.tenant AND queue = missing.queue)
 ), registered AS (
   INSERT INTO queen.durable_group (id, tenant, queue, name, mode, created_us, conflation)
-  SELECT id, tenant, queue, group_name, 'all', created_us, conflation FROM admitted
+  -- With an earlier time, queen.dead_letter_group would take the expiries before any group for a deleted group's.
+  SELECT id, tenant, queue, group_name, 'all', greatest(engine_us, (extract(epoch FROM now()) * 1000000)::bigint), conflation
+  FROM admitted
 ), allocated AS (
   UPDATE queen.engine_state AS state SET next_id = used.last_id + 1
   FROM (SELECT log_group, max(id) AS last_id FROM admitted GROUP BY log_group) AS used

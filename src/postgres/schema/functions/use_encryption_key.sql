@@ -3,11 +3,13 @@
 --
 -- An admitted session holds a shared lock until it ends, and a replacement needs the exclusive one.
 -- All connected engines therefore have the stored key, and without one no queue is encrypted.
+-- A second lock names the session's key, which shows the right one if the schema is recreated meanwhile.
 CREATE OR REPLACE FUNCTION queen.use_encryption_key(own text, replaceable text[])
 RETURNS TABLE (refusal text, detail text)
 LANGUAGE plpgsql VOLATILE AS $$
 DECLARE
   key_lock CONSTANT bigint := x'00717565656e0002'::bigint;
+  own_lock CONSTANT bigint := ('x7175656b' || coalesce(own, '00000000'))::bit(64)::bigint;
   attempts integer := 0;
   is_alone boolean;
   stored text;
@@ -15,8 +17,16 @@ BEGIN
   LOOP
     is_alone := pg_try_advisory_xact_lock(key_lock);
     PERFORM pg_advisory_lock_shared(key_lock);
+    IF NOT EXISTS (TABLE queen.encryption_key) THEN
+      INSERT INTO queen.encryption_key (fingerprint)
+      SELECT own FROM pg_locks JOIN pg_database ON pg_database.oid = pg_locks.database
+      WHERE datname = current_database() AND locktype = 'advisory' AND objsubid = 1
+        AND ((classid::bigint << 32) | objid::bigint) = own_lock
+      LIMIT 1 ON CONFLICT DO NOTHING;
+    END IF;
     SELECT fingerprint INTO stored FROM queen.encryption_key;
     IF FOUND AND stored IS NOT DISTINCT FROM own THEN
+      PERFORM pg_advisory_lock_shared(own_lock);
       RETURN;
     END IF;
     PERFORM pg_advisory_unlock_shared(key_lock);
@@ -43,5 +53,5 @@ BEGIN
   END IF;
   INSERT INTO queen.encryption_key (fingerprint) VALUES (own)
   ON CONFLICT (singleton) DO UPDATE SET fingerprint = excluded.fingerprint;
-  PERFORM pg_advisory_lock_shared(key_lock);
+  PERFORM pg_advisory_lock_shared(key_lock), pg_advisory_lock_shared(own_lock);
 END $$;

@@ -261,7 +261,7 @@ impl LeaderClient {
         };
         self.connection.borrow().error.clone().or_else(|| {
             let error = state.leader_errors.get(&self.log_group)?;
-            Some(format!("the leader at {} cannot commit: {error}", leader.address))
+            Some(format!("the leader at {} reports: {error}", leader.address))
         })
     }
 

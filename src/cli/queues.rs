@@ -269,7 +269,7 @@ pub(super) fn purge(client: &Client, name: &str) -> CliResult {
     let messages = count(response[counter].as_u64().unwrap_or(0), "message");
     let mut sentence = format!("Discarded {messages} from {name}.");
     if !client.options.ephemeral {
-        sentence += " They count as stored until retention deletes them.";
+        sentence += " They count as stored until they have left the deduplication window.";
     }
     output::result(&client.options, &response, &sentence)
 }

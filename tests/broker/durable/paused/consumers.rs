@@ -83,16 +83,19 @@ fn transaction(client: &mut Client, leased: &[Value], id: &str) -> Option<bool> 
 fn transaction_is_atomic_against_a_duplicate_push() {
     at_each_step(|pair, queue, step| {
         let leased = pop(&mut pair.client(), queue, WORKERS);
-        let (committed, pushed) = pair.take_over_during(
+        let (committed, status) = pair.take_over_during(
             step,
             PgProxy::resume,
             |client| transaction(client, &leased, queue),
-            |client| push(client, "outbox", &[queue])[0]["status"] == "queued",
+            |client| push(client, "outbox", &[queue])[0]["status"].take(),
         );
         pair.discard_cache();
-        assert_ne!(committed, Some(pushed), "step {step}");
         // The lease is still valid only if the transaction rolled back.
-        assert_eq!(ack(&mut pair.client(), &leased, "completed"), Some(pushed));
+        let pushed = ack(&mut pair.client(), &leased, "completed").unwrap();
+        assert_ne!(committed, Some(pushed), "step {step}");
+        // The new leader spools until the old one has announced its spool.
+        let expected = if pushed { "queued" } else { "duplicate" };
+        assert!(status == expected || status == "buffered", "step {step}: {status}");
         assert_eq!(consume(&mut pair.client(), "outbox"), [queue]);
         !pushed
     });

@@ -27,7 +27,8 @@ fn assert_stored_once(pair: &mut Pair, queue: &str, base: usize, step: u64, end_
             log = pop(client, queue, AUDIT);
             consume(client, queue);
             assert_eq!(apply_retention(&mut database, base) > 0, base > 0);
-            assert_eq!(push(client, queue, &["c"])[0]["status"], "queued");
+            let status = push(client, queue, &["c"])[0]["status"].take();
+            assert!(status == "queued" || status == "buffered", "{status}");
             results
         },
     );
@@ -37,6 +38,9 @@ fn assert_stored_once(pair: &mut Pair, queue: &str, base: usize, step: u64, end_
         ["queued", "queued", "queued", "duplicate"]
         | ["queued", "duplicate", "queued", "queued"]
         | ["buffered", "buffered", "queued", "queued" | "duplicate"] => {}
+        // The new leader spools until the old one has announced its spool and replayed it.
+        ["queued", "queued", "buffered", "buffered"]
+        | ["buffered", "buffered", "buffered", "buffered"] => {}
         _ => panic!("step {step}: {statuses:?}"),
     }
 

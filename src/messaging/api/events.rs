@@ -15,8 +15,9 @@ pub(super) const MEDIA_TYPE: &str = "text/event-stream";
 
 pub(super) const COMMENT: &str = ": keep-alive\n\n";
 
-/// Without the second, nginx collects the events in its buffer.
-const HEADERS: &str = "cache-control: no-cache\r\nx-accel-buffering: no";
+/// Proxies hold events back to compress them unless they see `no-transform`, and some read only the
+/// first `cache-control`. nginx also needs the second header.
+const HEADERS: &str = "cache-control: no-store, no-transform\r\nx-accel-buffering: no";
 
 /// Whether the `Accept` header names the media type, with a weight other than 0.
 pub(super) fn is_accepted(head: &Head<'_>) -> bool {
@@ -32,6 +33,7 @@ pub(super) fn is_accepted(head: &Head<'_>) -> bool {
 /// Appends the head of the response.
 pub fn write_head(style: ResponseStyle, out: &mut BytesMut) {
     let start = out.len();
+    let style = ResponseStyle { no_store: false, ..style };
     start_streamed_response(out, &ResponseHead::new(200, MEDIA_TYPE, style));
     insert_header(out, start, HEADERS);
 }

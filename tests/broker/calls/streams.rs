@@ -7,6 +7,7 @@ use queen_runtime::BlockingStream;
 use socket2::SockRef;
 
 use super::*;
+use crate::server::caching::cache_control;
 use crate::support::client::{reset, uninterrupted};
 use crate::support::tls::Certificate;
 use crate::support::{Driver, Setup};
@@ -175,6 +176,7 @@ fn events_end_with_end_or_error(service: &Service<'_>) {
     });
     let response = client.read();
     assert_eq!(response.header("content-type"), Some("text/event-stream"));
+    assert_eq!(cache_control(&response), ["no-store, no-transform"]);
     let parts =
         "data: {\"payload\":[1,  2],\"headers\":{\"a\":\"b\"}}\n\ndata: {\"bytes\":\"/w==\"}\n\n";
     assert_eq!(response.text(), format!("{parts}event: end\ndata: {{}}\n\n"));

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::support::{Cluster, Response, each_setup, requests};
 
-fn cache_control(response: &Response) -> Vec<&str> {
+pub(crate) fn cache_control(response: &Response) -> Vec<&str> {
     let headers = response.headers.iter().filter(|(name, _)| name == "cache-control");
     headers.map(|(_, value)| value.as_str()).collect()
 }

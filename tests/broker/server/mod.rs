@@ -6,7 +6,7 @@ mod balancing;
 mod browsers;
 mod buffers;
 mod busy_poll;
-mod caching;
+pub(crate) mod caching;
 mod cores;
 mod exposure;
 pub(crate) mod jwks;

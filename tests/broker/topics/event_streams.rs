@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::scenarios::{join, publish, scenarios, send_with};
 use crate::catalog::fixtures::{broker_on, wait_until_connected};
+use crate::server::caching::cache_control;
 use crate::support::event_stream::{Event, EventStream, SUBSCRIBE_PATH};
 use crate::support::queue::{name_with_owners, numbers};
 use crate::support::session::calls::Frame;
@@ -175,7 +176,7 @@ fn only_allowed_origins_may_subscribe() {
     let head = EventStream::open(from("https://app.example"), "queue=q").head;
     assert_eq!(head.header("access-control-allow-origin"), Some("*"));
     assert_eq!(head.header("x-accel-buffering"), Some("no"));
-    assert_eq!(head.header("cache-control"), Some("no-store"));
+    assert_eq!(cache_control(&head), ["no-store, no-transform"]);
     let response = from("https://other.example").get(&format!("{SUBSCRIBE_PATH}?queue=q"));
     response.assert_error(403, "origin_not_allowed");
 }

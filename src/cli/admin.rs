@@ -28,7 +28,7 @@ pub(super) enum QueueCommand {
     Configure {
         /// Name of the queue
         queue: String,
-        /// Options to set. Sizes and durations may have a unit, as in maxBytes=1MiB or ttlMs=30s
+        /// Options to change; null removes one. Sizes and durations may have a unit, as in maxBytes=1MiB or ttlMs=30s
         #[arg(value_parser = assignment, value_name = "NAME=VALUE")]
         settings: Vec<(String, Value)>,
     },
@@ -62,7 +62,7 @@ pub(super) fn queue(client: &Client, command: QueueCommand) -> CliResult {
         QueueCommand::List(args) => queues::list(client, &args),
         QueueCommand::Show { queue } => queues::show(client, &queue),
         QueueCommand::Configure { queue, settings } => {
-            queues::configure(client, &queue, Value::from_iter(settings))
+            queues::configure(client, &queue, settings.into_iter().collect())
         }
         QueueCommand::Purge { queue } => queues::purge(client, &queue),
         QueueCommand::Delete { queue } => {

@@ -30,9 +30,10 @@ pub(super) fn prefer_reachable_broker(options: &mut Options) {
     }
 }
 
-fn has_ephemeral_queue(client: &Client, queue: &str) -> CliResult<bool> {
+/// Returns the queue's row of the listing, if the queue exists.
+pub(super) fn ephemeral_queue(client: &Client, queue: &str) -> CliResult<Option<Value>> {
     let page: Value = client.get(&format!("ephemeral/queues?limit=1&prefix={}", escape(queue)))?;
-    Ok(page["queues"][0]["queue"] == queue)
+    Ok(page["queues"].get(0).filter(|row| row["queue"] == queue).cloned())
 }
 
 fn has_durable_queue(client: &Client, queue: &str) -> CliResult<bool> {
@@ -44,7 +45,7 @@ fn has_durable_queue(client: &Client, queue: &str) -> CliResult<bool> {
 pub(super) fn is_only_in_other_class(options: &Options, queue: &str, is_ephemeral: bool) -> bool {
     let client = Client::with_timeout(options.clone(), HINT_TIMEOUT);
     // This order avoids a database query if the command uses the right class.
-    has_ephemeral_queue(&client, queue).is_ok_and(|exists| exists != is_ephemeral)
+    ephemeral_queue(&client, queue).is_ok_and(|row| row.is_some() != is_ephemeral)
         && has_durable_queue(&client, queue).unwrap_or(false) == is_ephemeral
 }
 

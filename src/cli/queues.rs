@@ -5,14 +5,14 @@ use std::mem;
 
 use clap::Args;
 use serde_json::value::to_raw_value;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-use super::CliResult;
 use super::activity::{self, ROWS_MAX, Selection, Sort};
 use super::client::{Client, escape};
 use super::json::{self, Json, elements};
 use super::listing::{Listing, decimal, percent};
 use super::output::{self, Column, NOT_COUNTED, Rows, confirm, count, text};
+use super::{CliResult, lookup};
 
 const DEFAULT_LIMIT: u16 = 50;
 /// Durable options that are stored for the SDKs, and have no effect.
@@ -152,12 +152,10 @@ fn describe(client: &Client, name: &str) -> CliResult<Json> {
     if !client.options.ephemeral {
         return client.get(&client.queue_path(name));
     }
-    let escaped = escape(name);
-    let mut depth: Value = client.get(&format!("ephemeral/queues/{escaped}/depth"))?;
-    let listing: Value = client.get(&format!("ephemeral/queues?limit=1&prefix={escaped}"))?;
-    if listing["queues"][0]["queue"] == name {
-        depth["options"] = listing["queues"][0]["options"].clone();
-        depth["depth"] = listing["queues"][0]["depth"].clone();
+    let mut depth: Value = client.get(&format!("ephemeral/queues/{}/depth", escape(name)))?;
+    if let Some(row) = lookup::ephemeral_queue(client, name)? {
+        depth["options"] = row["options"].clone();
+        depth["depth"] = row["depth"].clone();
     }
     Ok(to_raw_value(&depth)?)
 }
@@ -229,8 +227,12 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
     print_options(&queue, "options")
 }
 
-pub(super) fn configure(client: &Client, name: &str, options: Value) -> CliResult {
-    let path = if client.options.ephemeral { "ephemeral/configure" } else { "configure" };
+pub(super) fn configure(client: &Client, name: &str, changes: Map<String, Value>) -> CliResult {
+    let (path, options) = if client.options.ephemeral {
+        ("ephemeral/configure", with_declared_options(client, name, changes)?)
+    } else {
+        ("configure", changes)
+    };
     let response: Json = client.post(path, json!({"queue": name, "options": options}))?;
     let sentence = format!("Configured the {} queue {name}.", activity::class(client));
     output::result(&client.options, &response, &sentence)?;
@@ -239,6 +241,30 @@ pub(super) fn configure(client: &Client, name: &str, options: Value) -> CliResul
     }
     let field = if client.options.ephemeral { "effective" } else { "options" };
     print_options(&serde_json::from_str(response.get())?, field)
+}
+
+/// Adds the options that an ephemeral queue already has, because the route replaces all of them.
+/// Those of a policy or a default are left out, so that the queue keeps following their source.
+fn with_declared_options(
+    client: &Client,
+    name: &str,
+    mut changes: Map<String, Value>,
+) -> CliResult<Map<String, Value>> {
+    let row = lookup::ephemeral_queue(client, name)?.unwrap_or_default();
+    for (option, value) in row["declaredOptions"].as_object().into_iter().flatten() {
+        // The listing says `ttlMs` for an option that can also be written as `ttlSeconds`.
+        let in_seconds = option.strip_suffix("Ms").map(|stem| format!("{stem}Seconds"));
+        if value.is_null() || in_seconds.is_some_and(|alias| changes.contains_key(&alias)) {
+            continue;
+        }
+        let change = changes.entry(option).or_insert_with(|| value.clone());
+        if let (Value::Object(changed), Value::Object(declared)) = (change, value) {
+            for (member, value) in declared {
+                changed.entry(member).or_insert_with(|| value.clone());
+            }
+        }
+    }
+    Ok(changes)
 }
 
 /// Prints the options that are in effect, under the names that `queue configure` takes.

@@ -1,5 +1,7 @@
 //! An argument of a client command either takes effect, or is reported.
 
+use serde_json::{Value, json};
+
 use super::cli::{Shell, on_database};
 use crate::support::{BrokerBuilder, Database};
 
@@ -72,4 +74,37 @@ fn names_are_checked_and_units_are_converted() {
     ]);
     assert_eq!(shell.run(&[("group list --json", 0, "billing")]).lines().count(), 1);
     shell.run(&[("group seek orders audit end -y --create", 0, ""), ("group list", 0, "audit")]);
+}
+
+#[test]
+fn configure_changes_only_the_named_options_of_an_ephemeral_queue() {
+    let broker = BrokerBuilder::any().start();
+    let shell = Shell::at(&broker);
+    let configure = |changes: &str| {
+        shell.run(&[(format!("queue configure q -e {changes}").trim_end(), 0, "Configured")]);
+        let listing = broker.plain_client().get("/api/v1/ephemeral/queues").expect(200);
+        listing["queues"][0]["declaredOptions"].clone()
+    };
+    // Neither the options of a longer name, nor those of a policy, become the queue's own.
+    shell.run(&[
+        ("queue configure q2 -e retryLimit=7", 0, ""),
+        ("policy set p q --class ephemeral --expires 1h", 0, ""),
+    ]);
+    let mut expected =
+        configure(r#"ttlMs=1m policy=dropOldest leaseSeconds=9 windowBuffer={"ms":5}"#);
+    assert_eq!([&expected["retryLimit"], &expected["queueExpiresMs"]], [&Value::Null; 2]);
+    for (changes, option, value) in [
+        ("maxLength=500", "maxLength", json!(500)),
+        ("", "ttlMs", json!(60_000)),
+        ("ttlSeconds=2m", "ttlMs", json!(120_000)),
+        (r#"windowBuffer={"count":3}"#, "windowBuffer", json!({"ms": 5, "count": 3})),
+        ("windowBuffer=null", "windowBuffer", json!({"ms": 0, "count": 0})),
+        ("ttlSeconds=null", "ttlMs", Value::Null),
+        ("maxLength=null", "maxLength", Value::Null),
+        ("policy=null", "policy", json!("reject")),
+    ] {
+        expected[option] = value;
+        assert_eq!(configure(changes), expected, "{changes}");
+    }
+    shell.run(&[("queue configure q -e maxLenght=null", 2, "is not an option")]);
 }

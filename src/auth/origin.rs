@@ -11,7 +11,8 @@ const PRIVATE_DOMAINS: [&[u8]; 4] = [b"localhost", b"local", b"internal", b"svc"
 pub struct OriginPolicy {
     /// Origins besides the broker's own, such as `https://app.example`, or `*`.
     pub origins: Vec<String>,
-    /// Host names besides the local ones, or `*`. `None` disables the check.
+    /// Host names besides the local ones, domains with a leading dot, or `*`. `None` disables the
+    /// check.
     pub hosts: Option<Vec<String>>,
 }
 
@@ -90,6 +91,14 @@ fn is_allowed_host(authority: &[u8], hosts: &[String]) -> bool {
     (!last_label.is_empty() && last_label.iter().all(u8::is_ascii_digit))
         || PRIVATE_DOMAINS.iter().any(|domain| last_label.eq_ignore_ascii_case(domain))
         || is_listed(name, hosts)
+        || hosts.iter().filter_map(|entry| entry.strip_prefix('.')).any(|it| is_within(name, it))
+}
+
+fn is_within(name: &[u8], domain: &str) -> bool {
+    name.len().checked_sub(domain.len()).is_some_and(|start| {
+        let (labels, rest) = name.split_at(start);
+        rest.eq_ignore_ascii_case(domain.as_bytes()) && matches!(labels, [] | [.., b'.'])
+    })
 }
 
 fn is_listed(value: &[u8], list: &[String]) -> bool {

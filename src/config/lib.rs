@@ -4,6 +4,7 @@
 //! them against each other and the host to produce a [`Config`]. Errors are reported together,
 //! except that a malformed command line is reported alone.
 
+mod allow_lists;
 mod cgroup;
 mod cpu_division;
 mod database;

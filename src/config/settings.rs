@@ -12,6 +12,7 @@ use clap::{Args, Parser};
 use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
 use super::Spin;
+use super::allow_lists::{host_names, origins};
 use super::pinning::Pin;
 use super::secret::{EncryptionKey, OldKey, Secret};
 use super::unit::Unit;
@@ -101,8 +102,8 @@ pub(super) struct ServerArgs {
     /// Web origins that may call the broker from a browser, besides its own.
     #[arg(long, env = "QUEEN_CORS_ORIGINS", value_parser = origins)]
     pub cors_origins: Option<List>,
-    /// Names accepted in the `Host` header, besides IP addresses and local names. If unset, the header
-    /// is checked only without authentication.
+    /// Names accepted in the `Host` header, besides IP addresses and local names. `.example.com` covers
+    /// that domain and all names in it. If unset, the header is checked only without authentication.
     #[arg(long, env = "QUEEN_ALLOWED_HOSTS", value_parser = host_names)]
     pub allowed_hosts: Option<List>,
     /// Memory for the broker and embedded PostgreSQL together. Defaults to the cgroup's limit. Below
@@ -537,34 +538,6 @@ fn host_and_port(text: &str) -> Result<String, &'static str> {
     is_valid
         .then(|| text.to_owned())
         .ok_or("a host and port such as broker-1:6632 or [fd00::1]:6632")
-}
-
-fn origins(text: &str) -> Result<List, &'static str> {
-    let is_origin = |entry: &str| {
-        entry
-            .split_once("://")
-            .is_some_and(|(scheme, host)| is_name(scheme, "+") && is_name(host, ":[]"))
-    };
-    list(text, is_origin)
-        .ok_or("* or comma-separated origins without a path, such as https://app.example")
-}
-
-fn host_names(text: &str) -> Result<List, &'static str> {
-    list(text, |entry| is_name(entry, "")).ok_or("* or comma-separated host names without a port")
-}
-
-fn list(text: &str, is_valid: impl Fn(&str) -> bool) -> Option<List> {
-    text.split(',')
-        .map(str::trim)
-        .map(|entry| (entry == "*" || is_valid(entry)).then(|| entry.to_owned()))
-        .collect()
-}
-
-fn is_name(text: &str, also_allowed: &str) -> bool {
-    !text.is_empty()
-        && text
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c) || also_allowed.contains(c))
 }
 
 fn pin(text: &str) -> Result<Pin, &'static str> {

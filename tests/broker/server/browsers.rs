@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use crate::postgres::directories::assert_refuses;
 use crate::support::{Broker, BrokerBuilder, Response};
 
 const POP: &str = "GET /api/v1/ephemeral/pop?queue=q";
@@ -97,4 +98,54 @@ fn listed_origins_and_hosts_are_admitted() {
     send(&broker, POP, LOCAL, "origin: http://b.example", "")
         .assert_error(403, "origin_not_allowed");
     send(&broker, POP, "other.example", headers, "").assert_error(403, "host_not_allowed");
+}
+
+#[test]
+fn list_entries_match_in_the_form_that_clients_send() {
+    let origins = "https://a.example:443,HTTP://b.example:080,http://[0:0::1]:81,app://.";
+    let broker = BrokerBuilder::any()
+        .set("QUEEN_CORS_ORIGINS", origins)
+        .set("QUEEN_ALLOWED_HOSTS", ".Example.com, queen.example., .example.org.")
+        .start();
+    for (host, status) in [
+        ("example.com", 200),
+        ("a.b.example.COM.:443", 200),
+        ("queen.example", 200),
+        ("queen.example.", 200),
+        ("a.example.org", 200),
+        ("badexample.com", 403),
+        ("example.com.example", 403),
+        ("a.queen.example", 403),
+    ] {
+        assert_eq!(send(&broker, POP, host, "", "").status, status, "{host}");
+    }
+    for (origin, status) in [
+        ("https://a.example", 200),
+        ("http://b.example", 200),
+        ("http://[::1]:81", 200),
+        ("app://.", 200),
+        ("https://a.example:80", 403),
+        ("http://[::1]", 403),
+    ] {
+        let response = send(&broker, POP, LOCAL, &format!("origin: {origin}"), "");
+        assert_eq!(response.status, status, "{origin}");
+    }
+}
+
+#[test]
+fn list_entries_that_cannot_match_fail_startup() {
+    for (name, entry) in [
+        ("QUEEN_ALLOWED_HOSTS", "."),
+        ("QUEEN_ALLOWED_HOSTS", "a..example"),
+        ("QUEEN_ALLOWED_HOSTS", "*.example.com"),
+        ("QUEEN_CORS_ORIGINS", "https://.example.com"),
+        ("QUEEN_CORS_ORIGINS", "https://a.example."),
+        ("QUEEN_CORS_ORIGINS", "https://a.example:"),
+        ("QUEEN_CORS_ORIGINS", "https://a.example:65536"),
+        ("QUEEN_CORS_ORIGINS", "http://127.1"),
+        ("QUEEN_CORS_ORIGINS", "http://::1"),
+        ("QUEEN_CORS_ORIGINS", "wss://a.example"),
+    ] {
+        assert_refuses(&BrokerBuilder::any().set(name, entry), 78, &[name, entry]);
+    }
 }

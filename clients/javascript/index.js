@@ -1,6 +1,7 @@
 // The entry point for Node.js. Browsers import client.js.
 
 import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
+import { isUtf8 } from "node:buffer";
 import { randomBytes } from "node:crypto";
 import { setMaxListeners } from "node:events";
 import { readFileSync } from "node:fs";
@@ -117,7 +118,12 @@ function defaultToken() {
   const path = platform.variable("QUEEN_TOKEN_FILE");
   if (!path) return parseToken(platform.variable("QUEEN_TOKEN"));
   function read() {
-    const token = parseToken(readFileSync(path, "utf8"));
+    const bytes = readFileSync(path);
+    // UTF-16 without a byte order mark is often valid UTF-8 with NULs.
+    if (!isUtf8(bytes) || bytes.includes(0)) {
+      throw new Error(`the token file "${path}" is not UTF-8 text; convert it to that encoding`);
+    }
+    const token = parseToken(bytes.toString());
     if (!token) throw new Error(`the token file "${path}" is empty`);
     return token;
   }

@@ -28,7 +28,7 @@ impl Keys {
     ///
     /// # Errors
     /// The document is not a JSON object with a `keys` array.
-    pub fn parse(document: &[u8], algorithm: Algorithm) -> serde_json::Result<Keys> {
+    pub fn parse(document: &[u8], algorithm: Algorithm) -> io::Result<Keys> {
         Keys::parse_with_reasons(document, algorithm).map(|(keys, _)| keys)
     }
 
@@ -36,13 +36,13 @@ impl Keys {
     fn parse_with_reasons(
         document: &[u8],
         algorithm: Algorithm,
-    ) -> serde_json::Result<(Keys, Vec<String>)> {
+    ) -> io::Result<(Keys, Vec<String>)> {
         #[derive(Deserialize)]
         struct KeySet {
             keys: Vec<Value>,
         }
 
-        let KeySet { keys } = serde_json::from_slice(queen_wire::text::without_bom(document))?;
+        let KeySet { keys } = serde_json::from_str(queen_wire::text::decode(document)?)?;
         let mut usable = Vec::new();
         let mut reasons = Vec::new();
         for key in keys {

@@ -17,17 +17,13 @@ use super::{CliResult, output};
 use queen_config::{Config, DatabaseChoice};
 use queen_postgres::{
     ClientTools, ConnectOptions, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Progress,
-    address_in, hide_quoted, lacks_cluster,
+    address_in, hide_quoted, lacks_cluster, tool_command,
 };
 use queen_server::startup::{connect_options, embedded_config};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to clean up after a signal, which includes stopping the server.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(90);
-/// Variables of libpq that the broker ignores, and that could lead the tools to another server or
-/// database. The user is the default database, and proxies route by options and by SNI.
-const IGNORED_VARIABLES: [&str; 6] =
-    ["PGSERVICE", "PGDATABASE", "PGUSER", "PGLOADBALANCEHOSTS", "PGOPTIONS", "PGSSLSNI"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
@@ -218,10 +214,7 @@ impl Target {
     }
 
     fn command(&self, tools: &ClientTools, tool: &str, arguments: &[&str]) -> Command {
-        let mut command = Command::new(tools.dir.join(tool));
-        for name in IGNORED_VARIABLES {
-            command.env_remove(name);
-        }
+        let mut command = tool_command(&tools.dir.join(tool));
         command
             .arg("--no-password")
             .args(arguments)
@@ -237,9 +230,10 @@ impl Target {
 }
 
 /// Writes the system's root certificates to a PEM file in memory, which child processes inherit.
+/// [`ConnectOptions::parse`] has rejected a lack of them, unless all hosts are sockets.
 fn export_system_roots() -> io::Result<File> {
     let mut file = File::from(memfd_create("roots", MemfdFlags::empty())?);
-    for certificate in queen_tls::pem::system_certificates() {
+    for certificate in queen_tls::pem::system_certificates().unwrap_or_default() {
         let encoded = BASE64_STANDARD.encode(certificate);
         let lines = Vec::from_iter(encoded.as_bytes().chunks(64)).join(&b'\n');
         let parts =

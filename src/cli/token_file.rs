@@ -27,9 +27,9 @@ impl TokenFile {
 
     /// Returns the token for an HTTP request, or the previous one while the file is being replaced.
     pub(super) fn read(&self) -> String {
-        let text = fs::read_to_string(&self.path).unwrap_or_default();
+        let bytes = fs::read(&self.path).unwrap_or_default();
         let mut latest = self.latest.lock().expect("not poisoned");
-        let token = queen_wire::text::trim(&text);
+        let token = queen_wire::text::decode(&bytes).unwrap_or_default().trim();
         if !token.is_empty() {
             token.clone_into(&mut latest);
         }

@@ -1,7 +1,7 @@
 //! TCP and TLS for ureq. Its own connectors wait minutes for an address that drops packets, and cannot
 //! use another certificate verifier.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -54,13 +54,12 @@ impl<In: Transport> Connector<In> for RetryingConnector {
 
 #[derive(Debug, Default)]
 pub(super) struct TlsConnector {
-    /// Loaded by the first TLS connection; `None` if no certificate is trusted.
-    config: OnceLock<Option<Arc<ClientConfig>>>,
+    /// Loaded by the first TLS connection.
+    config: OnceLock<Result<Arc<ClientConfig>, String>>,
 }
 
-fn load_config() -> Option<Arc<ClientConfig>> {
-    let trusted = TrustedCertificates::new(queen_dial::pem::system_certificates())?;
-    Some(Arc::new(client_builder(trusted).with_no_client_auth()))
+fn load_config() -> Result<Arc<ClientConfig>, String> {
+    Ok(Arc::new(client_builder(TrustedCertificates::system()?).with_no_client_auth()))
 }
 
 impl<In: Transport> Connector<In> for TlsConnector {
@@ -77,8 +76,7 @@ impl<In: Transport> Connector<In> for TlsConnector {
         if !details.needs_tls() {
             return Ok(Some(Either::A(plain)));
         }
-        let config = self.config.get_or_init(load_config).clone();
-        let config = config.ok_or(Error::Tls("no trusted certificates; check SSL_CERT_FILE"))?;
+        let config = self.config.get_or_init(load_config).clone().map_err(io::Error::other)?;
         let host = details.uri.host().unwrap_or_default().trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|_| Error::Tls("the host name is not valid"))?;

@@ -37,6 +37,11 @@ impl ConnectLimit {
         self.state().current
     }
 
+    /// The value up to which the limit can grow.
+    pub(crate) fn longest(&self) -> Duration {
+        self.clamp(Duration::MAX)
+    }
+
     /// The limit for the TCP handshake with one address. It leaves time for a second address, and
     /// for more once the limit has grown.
     pub(crate) fn per_address(&self, limit: Duration) -> Duration {

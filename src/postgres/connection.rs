@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Context;
 use std::time::{Duration, Instant};
 
+use rustls::AlertDescription;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
 use tokio_postgres::config::SslMode as Encryption;
@@ -18,6 +19,7 @@ use super::DbError;
 use super::error::error_text;
 use super::options::{ConnectOptions, Endpoint};
 use super::tls::SslMode;
+use queen_tls::SUPPORTED_KEYS;
 
 /// Time limit for sending a cancel request, or for reading a closed connection's final error.
 pub const CANCEL_TIMEOUT_MS: u64 = 300;
@@ -148,6 +150,8 @@ enum Cause {
     Rejection,
     /// The server does not support TLS, or its certificate is not trusted.
     UnusableTls,
+    /// The server accepts none of the broker's algorithms, whether or not it is verified.
+    UnsupportedAlgorithm,
     Timeout,
     Other,
 }
@@ -175,7 +179,9 @@ pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, DbEr
         };
         have_all_timed_out &= cause == Cause::Timeout;
         has_tls_failed |= cause == Cause::UnusableTls;
-        if cause == Cause::UnusableTls && options.is_verified_by_default(endpoint) {
+        if matches!(cause, Cause::UnusableTls | Cause::UnsupportedAlgorithm)
+            && options.is_verified_by_default(endpoint)
+        {
             unverified_hosts += 1;
         }
         errors.push(match options.endpoints.len() {
@@ -213,7 +219,7 @@ async fn connect_to(
             Err(failure) => {
                 errors.push(failure.message);
                 cause = failure.cause;
-                if !matches!(cause, Cause::Rejection | Cause::UnusableTls) {
+                if matches!(cause, Cause::Timeout | Cause::Other) {
                     break;
                 }
             }
@@ -262,6 +268,14 @@ async fn try_connect(
         Ok(Ok((client, io_task))) => {
             Ok(Connection { client, endpoint: endpoint.clone(), io_task, events, connector })
         }
+        Ok(Err(err)) if is_handshake_failure(&err) => Err(AttemptError {
+            message: format!(
+                "the server accepts none of the broker's TLS algorithms (HandshakeFailure), as \
+                 with a P-521 key or ssl_ecdh_curve; give it a key that is {SUPPORTED_KEYS}, and \
+                 its default curves and ciphers"
+            ),
+            cause: Cause::UnsupportedAlgorithm,
+        }),
         Ok(Err(err)) => {
             Err(AttemptError { cause: cause_of(&err), message: login_error_text(&err) })
         }
@@ -270,6 +284,12 @@ async fn try_connect(
             cause: Cause::Timeout,
         }),
     }
+}
+
+fn is_handshake_failure(err: &Error) -> bool {
+    let source = std::error::Error::source(err).and_then(|source| source.downcast_ref());
+    let tls_error = source.and_then(io::Error::get_ref).and_then(|inner| inner.downcast_ref());
+    matches!(tls_error, Some(rustls::Error::AlertReceived(AlertDescription::HandshakeFailure)))
 }
 
 /// The driver reveals a TLS error only by its wording, which `ssl_modes_match_libpq` tests.

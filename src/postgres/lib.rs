@@ -28,7 +28,7 @@ pub use database_kind::{DatabaseKind, check_spool_for_new_cluster};
 pub use embedded::{
     Address, ClientTools, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, Progress,
     Started, Stopped, Volume, VolumeSpace, address_in, default_data_dir, find_client_tools,
-    find_installations, lacks_cluster, record_external_database, shared_buffers_mb,
+    find_installations, lacks_cluster, record_external_database, shared_buffers_mb, tool_command,
 };
 pub use error::DbError;
 pub use options::ConnectOptions;

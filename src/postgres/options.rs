@@ -29,9 +29,14 @@ const ROOT_CERTIFICATE: &str = ".postgresql/root.crt";
 const CLIENT_CERTIFICATE: &str = ".postgresql/postgresql.crt";
 const CLIENT_KEY: &str = ".postgresql/postgresql.key";
 
-const TLS_REMEDY: &str = "set sslrootcert to the certificate of the server's CA, sslmode=require to \
-    encrypt without verifying, or sslmode=disable for plain text (in DATABASE_URL, or as \
-    PG_SSLROOTCERT and PG_SSLMODE)";
+const VERIFIED_REMEDY: &str = "set sslrootcert to the certificate of the server's CA, \
+    sslmode=require and no sslrootcert to encrypt without verifying, or sslmode=disable for plain \
+    text (in DATABASE_URL, or as PG_SSLROOTCERT and PG_SSLMODE)";
+const REQUIRED_WITH_ROOTS_REMEDY: &str = "that mode verifies the server against sslrootcert or \
+    ~/.postgresql/root.crt, so put the certificate of the server's CA there, remove both to encrypt \
+    without verifying, or set sslmode=disable for plain text (in DATABASE_URL, or as PG_SSLMODE)";
+const REQUIRED_REMEDY: &str =
+    "for plain text, set sslmode=disable (in DATABASE_URL, or as PG_SSLMODE)";
 
 /// One entry of the host list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,12 +125,17 @@ impl ConnectOptions {
 
     /// The advice for a TLS failure, unless TLS is optional.
     pub fn tls_remedy(&self) -> Option<String> {
-        let mode = self.tls.local.mode;
         if self.endpoints.iter().any(|it| self.is_verified_by_default(it)) {
-            return Some(format!("a remote host needs verified TLS by default; {TLS_REMEDY}"));
+            return Some(format!("a remote host needs verified TLS by default; {VERIFIED_REMEDY}"));
         }
-        (mode >= SslMode::Require)
-            .then(|| format!("the settings ask for sslmode={mode}; {TLS_REMEDY}"))
+        let TlsOptions { mode, roots, .. } = &self.tls.local;
+        let remedy = match mode {
+            SslMode::Disable | SslMode::Allow | SslMode::Prefer => return None,
+            SslMode::Require if *roots == Roots::Unverified => REQUIRED_REMEDY,
+            SslMode::Require => REQUIRED_WITH_ROOTS_REMEDY,
+            SslMode::VerifyCa | SslMode::VerifyFull => VERIFIED_REMEDY,
+        };
+        Some(format!("the settings ask for sslmode={mode}; {remedy}"))
     }
 
     pub fn uses_system_roots(&self) -> bool {
@@ -192,6 +202,7 @@ impl ConnectOptions {
             ),
             ("PGDATABASE", self.config.get_dbname().map(Into::into)),
             ("PGOPTIONS", self.config.get_options().map(Into::into)),
+            ("PGCONNECT_TIMEOUT", Some(self.limit.longest().as_secs().to_string())),
             ("PGCHANNELBINDING", channel_binding.map(Into::into)),
             ("PGTARGETSESSIONATTRS", Some("read-write".to_owned())),
             ("PGSSLMODE", Some(tls.mode.to_string())),

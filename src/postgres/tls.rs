@@ -10,6 +10,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use queen_tls::{
     AnyCertificate, AnyHostName, TrustedCertificates, client_builder, is_version_1, pem, provider,
+    read_signing_key,
 };
 
 /// libpq's `sslmode`, ordered from weakest to strictest.
@@ -47,14 +48,8 @@ impl TlsOptions {
     pub(crate) fn connector(&self) -> Result<MakeRustlsConnect, String> {
         let builder = match self.trusted()? {
             None => client_builder(AnyCertificate),
-            Some(certificates) => {
-                let trusted = TrustedCertificates::new(certificates)
-                    .ok_or("sslrootcert has no valid certificate")?;
-                match self.mode {
-                    SslMode::VerifyFull => client_builder(trusted),
-                    _ => client_builder(AnyHostName(trusted)),
-                }
-            }
+            Some(trusted) if self.mode == SslMode::VerifyFull => client_builder(trusted),
+            Some(trusted) => client_builder(AnyHostName(trusted)),
         };
         let config = match &self.client_cert {
             None => builder.with_no_client_auth(),
@@ -66,19 +61,14 @@ impl TlsOptions {
         Ok(MakeRustlsConnect::new(config))
     }
 
-    fn trusted(&self) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
+    fn trusted(&self) -> Result<Option<TrustedCertificates>, String> {
         match &self.roots {
             Roots::Unverified => Ok(None),
-            Roots::File(path) => Ok(Some(certificates(path)?)),
-            Roots::System => {
-                let found = pem::system_certificates();
-                if found.is_empty() {
-                    let text =
-                        "the system trust store is empty; install the package ca-certificates";
-                    return Err(text.to_owned());
-                }
-                Ok(Some(found))
-            }
+            Roots::File(path) => match TrustedCertificates::new(certificates(path)?) {
+                None => Err(load_error(path, &"no valid certificate found")),
+                trusted => Ok(trusted),
+            },
+            Roots::System => TrustedCertificates::system().map(Some),
         }
     }
 }
@@ -88,15 +78,12 @@ fn load_error(path: &Path, err: &dyn std::fmt::Display) -> String {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    match pem::read_certificates(path).map_err(|err| load_error(path, &err)) {
-        Ok(found) if found.is_empty() => Err(load_error(path, &"no certificate found")),
-        found => found,
-    }
+    pem::read_certificates(path).map_err(|err| load_error(path, &err))
 }
 
 fn client_identity(certificate: &Path, key: &Path) -> Result<CertifiedKey, String> {
     let chain = certificates(certificate)?;
-    let private = pem::read_private_key(key).map_err(|err| load_error(key, &err))?;
+    let private = read_signing_key(key).map_err(|err| load_error(key, &err))?;
     let identity = if is_version_1(&chain[0]) {
         // rustls cannot compare such a certificate with its key, but the server does.
         let signer = provider().key_provider.load_private_key(private);

@@ -3,12 +3,12 @@
 use std::fmt::Display;
 use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
     CertificateError, ClientConfig, ClientConnection, Error, RootCertStore, ServerConfig,
@@ -17,12 +17,28 @@ use rustls::{
 
 pub use queen_dial::pem;
 use queen_dial::trust;
-pub use trust::{CertificatePolicy, TrustedCertificates, client_builder, provider, verifier};
+pub use trust::{
+    CertificatePolicy, SUPPORTED_KEYS, TrustedCertificates, client_builder, provider, verifier,
+};
 
 /// Whether the certificate has X.509 version 1, which `openssl x509 -req` wrote by default before
 /// OpenSSL 3.2.
 pub fn is_version_1(certificate: &CertificateDer<'_>) -> bool {
     trust::parse_version_1(certificate).is_some()
+}
+
+/// Returns the first private key of a PEM file.
+///
+/// # Errors
+/// The file is unreadable or malformed, or has no key of a supported type.
+pub fn read_signing_key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
+    let key = pem::read_private_key(path)?;
+    match provider().key_provider.load_private_key(key.clone_key()) {
+        Ok(_) => Ok(key),
+        Err(_) => Err(io::Error::other(format!(
+            "the key is malformed, or of an unsupported type such as P-521; use {SUPPORTED_KEYS}"
+        ))),
+    }
 }
 
 /// Paths of a PEM certificate chain, leaf first, and its private key.
@@ -47,12 +63,12 @@ impl CertificateFiles {
             )
         };
         let chain = pem::read_certificates(&self.chain).map_err(|err| bad_chain(&err))?;
-        let leaf = chain.first().ok_or_else(|| bad_chain(&"no certificate found"))?;
+        let leaf = &chain[0];
         if is_version_1(leaf) {
             return Err(bad_chain(&"it has X.509 version 1; reissue it with a subjectAltName"));
         }
         check_validity_period(leaf).map_err(|err| bad_chain(&err))?;
-        let key = pem::read_private_key(&self.key).map_err(|err| bad_key(&err))?;
+        let key = read_signing_key(&self.key).map_err(|err| bad_key(&err))?;
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))

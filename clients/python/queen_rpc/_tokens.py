@@ -33,7 +33,11 @@ def token_from_environment():
     """Returns a token, a function that reads one, or None."""
 
     def read():
-        if token := parse_token(Path(path).read_bytes()):
+        data = Path(path).read_bytes()
+        # UTF-16 without a byte order mark is often valid UTF-8 with NULs.
+        if b"\0" in data or "\ufffd" in data.decode(errors="replace"):
+            raise ValueError(f"the token file {path!r} is not UTF-8 text; convert it to that encoding")
+        if token := parse_token(data):
             return token
         raise ValueError(f"the token file {path!r} is empty")
 

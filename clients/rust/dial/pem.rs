@@ -1,9 +1,9 @@
 //! Reads certificates and private keys in PEM format.
 
 use std::path::{Path, PathBuf};
-use std::{env, fs};
+use std::{env, fs, io};
 
-use queen_wire::text::without_bom;
+use queen_wire::text::{decode, without_bom};
 use rustls::pki_types::pem::{Error, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -15,25 +15,45 @@ pub fn sections<T: PemObject>(text: &[u8]) -> Vec<Result<T, Error>> {
     T::pem_slice_iter(&text).collect()
 }
 
-/// Returns the certificates of a file, which may be none.
+/// Returns the certificates of a file, which are at least one.
 ///
 /// # Errors
-/// The file is unreadable or has a malformed section.
-pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    sections(&fs::read(path).map_err(Error::Io)?).into_iter().collect()
+/// The file is unreadable or malformed, or has no certificate.
+pub fn read_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    let text = fs::read(path)?;
+    let certificates = sections(&text);
+    if certificates.is_empty() {
+        return Err(nothing_found("certificate", &text));
+    }
+    certificates.into_iter().map(|section| section.map_err(io::Error::other)).collect()
 }
 
 /// Returns the first private key of a file.
 ///
 /// # Errors
 /// The file is unreadable or malformed, or has no key.
-pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
-    let keys = sections(&fs::read(path).map_err(Error::Io)?);
-    keys.into_iter().next().unwrap_or(Err(Error::NoItemsFound))
+pub fn read_private_key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
+    let text = fs::read(path)?;
+    let key = sections(&text).into_iter().next();
+    key.ok_or_else(|| nothing_found("unencrypted private key", &text))?.map_err(io::Error::other)
+}
+
+/// The encoding matters only now, because the comments between sections may have any.
+fn nothing_found(item: &str, text: &[u8]) -> io::Error {
+    match decode(text) {
+        Ok(_) => io::Error::other(format!("no {item} found")),
+        Err(error) => io::Error::new(
+            error.kind(),
+            "not PEM text in UTF-8; convert it, for example from UTF-16 or DER",
+        ),
+    }
 }
 
 /// Returns the system's trusted certificates, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`.
-pub fn system_certificates() -> Vec<CertificateDer<'static>> {
+///
+/// # Errors
+/// There are none, or `SSL_CERT_FILE` has the wrong encoding.
+pub fn system_certificates() -> Result<Vec<CertificateDer<'static>>, String> {
     let mut certificates = rustls_native_certs::load_native_certs().certs;
     // That function skips a certificate that follows a byte order mark.
     let texts = named_files().into_iter().flat_map(fs::read);
@@ -42,7 +62,17 @@ pub fn system_certificates() -> Vec<CertificateDer<'static>> {
             certificates.push(certificate);
         }
     }
-    certificates
+    if let Some(path) = env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty())
+        && let Err(error) = read_certificates(path.as_ref())
+        && (certificates.is_empty() || error.kind() == io::ErrorKind::InvalidData)
+    {
+        return Err(format!("cannot load SSL_CERT_FILE ({}): {error}", path.display()));
+    }
+    if certificates.is_empty() {
+        let remedy = "install the package ca-certificates, or set SSL_CERT_FILE";
+        return Err(format!("no trusted certificates; {remedy}"));
+    }
+    Ok(certificates)
 }
 
 /// `SSL_CERT_FILE`, and the files in the directories of `SSL_CERT_DIR`.

@@ -5,8 +5,9 @@
 //!
 //! - A certificate that is itself trusted, even if it is marked as a CA.
 //! - An X.509 version 1 certificate, if a trusted certificate has signed it.
-//! - In both cases, and for any other certificate that a trusted one has signed, the common name as
-//!   the host name if there is no `subjectAltName`.
+//! - In both cases, and for any other certificate that a trusted one has signed, a host name that
+//!   matches by libpq's rules. Other chains are excluded, because name constraints do not cover
+//!   those matches.
 
 use std::fmt::Debug;
 use std::io;
@@ -30,14 +31,24 @@ use rustls::{
 use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::oid::db::{rfc4519, rfc5280};
 use x509_cert::der::{Decode, Encode};
+use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::spki::{AlgorithmIdentifierOwned, ObjectIdentifier};
 use x509_cert::{Certificate, Version};
+
+use crate::pem;
+
+/// The types of keys that [`provider`] supports, for error messages.
+pub const SUPPORTED_KEYS: &str = "RSA of at least 2048 bits, P-256, P-384 or Ed25519";
 
 type Algorithms = [&'static dyn SignatureVerificationAlgorithm];
 
 /// Omits both names, because the error can reach clients that must not learn the server's address.
 const WRONG_NAME: &str = "the server's certificate is not valid for its host name; connect by a \
     name that is in its subjectAltName";
+const INDIRECT_NAME: &str = "the server's certificate has its host name only in a form that needs \
+    a directly trusted issuer without name constraints, such as the common name; trust that \
+    issuer, or reissue the certificate with the name in its subjectAltName";
 const VERSION_1_ISSUER: &str = "the server has an X.509 version 1 certificate that no trusted \
     certificate has signed directly; trust its issuer, or reissue it with a subjectAltName";
 
@@ -88,27 +99,54 @@ impl TrustedCertificates {
         (added > 0).then_some(TrustedCertificates { certificates, roots, algorithms })
     }
 
+    /// Trusts [`pem::system_certificates`].
+    ///
+    /// # Errors
+    /// They cannot be loaded, or all are malformed.
+    pub fn system() -> Result<TrustedCertificates, String> {
+        TrustedCertificates::new(pem::system_certificates()?)
+            .ok_or_else(|| "the trusted certificates are malformed; check SSL_CERT_FILE".to_owned())
+    }
+
     fn contains(&self, der: &CertificateDer<'_>) -> bool {
         self.certificates.iter().any(|trusted| trusted == der)
     }
 
-    /// Ignores issuers with name constraints, which only rustls enforces.
+    /// The trusted certificates with the name of the issuer. Omits those with name constraints,
+    /// which only rustls enforces.
+    fn issuers(&self, certificate: &Certificate) -> impl Iterator<Item = Certificate> {
+        self.certificates.iter().filter_map(|der| parse(der).ok()).filter(move |issuer| {
+            issuer.tbs_certificate().subject() == certificate.tbs_certificate().issuer()
+                && !has_extension(issuer, rfc5280::ID_CE_NAME_CONSTRAINTS)
+        })
+    }
+
+    /// The supported algorithms that can have made the certificate's signature.
+    fn algorithms_of(&self, certificate: &Certificate) -> Box<Algorithms> {
+        let algorithms = self.algorithms.iter().copied();
+        let signature = certificate.signature_algorithm();
+        algorithms.filter(|it| is_identifier(signature, &it.signature_alg_id())).collect()
+    }
+
     fn has_signed(&self, certificate: &Certificate) -> bool {
         let (Ok(message), Some(signature)) =
             (certificate.tbs_certificate().to_der(), certificate.signature().as_bytes())
         else {
             return false;
         };
-        let mut algorithms = self.algorithms.to_vec();
-        algorithms.retain(|algorithm| {
-            is_identifier(certificate.signature_algorithm(), &algorithm.signature_alg_id())
-        });
-        let mut issuers = self.certificates.iter().filter_map(|der| parse(der).ok());
-        issuers.any(|issuer| {
-            issuer.tbs_certificate().subject() == certificate.tbs_certificate().issuer()
-                && !has_extension(&issuer, rfc5280::ID_CE_NAME_CONSTRAINTS)
-                && is_signed_by(&issuer, &algorithms, &message, signature)
-        })
+        let algorithms = self.algorithms_of(certificate);
+        let mut issuers = self.issuers(certificate);
+        issuers.any(|issuer| is_signed_by(&issuer, &algorithms, &message, signature))
+    }
+
+    /// Explains why [`Self::has_signed`] is false for a version 1 certificate.
+    fn version_1_error(&self, certificate: &Certificate) -> Error {
+        let algorithms = self.algorithms_of(certificate);
+        let mut issuers = self.issuers(certificate);
+        if issuers.any(|issuer| !algorithms.iter().any(|it| has_key_for(&issuer, *it))) {
+            return unsupported_signature();
+        }
+        other_error(VERSION_1_ISSUER)
     }
 
     pub fn check_chain(
@@ -122,25 +160,32 @@ impl TrustedCertificates {
         }
         match parse_version_1(der) {
             Some(certificate) if self.has_signed(&certificate) => check_validity(&certificate, now),
-            Some(_) => Err(other_error(VERSION_1_ISSUER)),
+            Some(certificate) => Err(self.version_1_error(&certificate)),
             None => verify_server_cert_signed_by_trust_anchor(
                 &ParsedCertificate::try_from(der)?,
                 &self.roots,
                 intermediates,
                 now,
                 self.algorithms,
-            ),
+            )
+            .map_err(|error| match error {
+                Error::InvalidCertificate(
+                    CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+                    | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+                ) => unsupported_signature(),
+                other => other,
+            }),
         }
     }
 
-    fn has_name(&self, der: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
-        match parse(der) {
-            Ok(certificate) if !has_extension(&certificate, rfc5280::ID_CE_SUBJECT_ALT_NAME) => {
-                has_common_name(&certificate, &name.to_str())
-                    && (self.contains(der) || self.has_signed(&certificate))
-            }
-            _ => ParsedCertificate::try_from(der)
-                .is_ok_and(|parsed| verify_server_name(&parsed, name).is_ok()),
+    fn check_name(&self, der: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
+        if ParsedCertificate::try_from(der).is_ok_and(|it| verify_server_name(&it, name).is_ok()) {
+            return Ok(());
+        }
+        match parse(der).ok().filter(|certificate| matches_by_libpq_rules(certificate, name)) {
+            Some(certificate) if self.contains(der) || self.has_signed(&certificate) => Ok(()),
+            Some(_) => Err(other_error(INDIRECT_NAME)),
+            None => Err(other_error(WRONG_NAME)),
         }
     }
 }
@@ -154,10 +199,7 @@ impl CertificatePolicy for TrustedCertificates {
         now: UnixTime,
     ) -> Result<(), Error> {
         self.check_chain(end_entity, intermediates, now)?;
-        if !self.has_name(end_entity, server_name) {
-            return Err(other_error(WRONG_NAME));
-        }
-        Ok(())
+        self.check_name(end_entity, server_name)
     }
 }
 
@@ -239,6 +281,14 @@ fn other_error(text: &str) -> Error {
     Error::Other(OtherError(Arc::new(io::Error::other(text))))
 }
 
+fn unsupported_signature() -> Error {
+    other_error(&format!(
+        "the server's certificate chain has an unsupported signature, such as one by a P-521 key, \
+         or with SHA-1 or ECDSA with SHA-512; trust the server's own certificate, or reissue it \
+         with SHA-256 from a CA whose key is {SUPPORTED_KEYS}"
+    ))
+}
+
 fn parse(der: &CertificateDer<'_>) -> Result<Certificate, CertificateError> {
     Certificate::from_der(der).map_err(|_| CertificateError::BadEncoding)
 }
@@ -258,12 +308,16 @@ fn is_signed_by(
     message: &[u8],
     signature: &[u8],
 ) -> bool {
-    let key = signer.tbs_certificate().subject_public_key_info();
-    let key_bytes = key.subject_public_key.raw_bytes();
+    let key = signer.tbs_certificate().subject_public_key_info().subject_public_key.raw_bytes();
     algorithms.iter().any(|algorithm| {
-        is_identifier(&key.algorithm, &algorithm.public_key_alg_id())
-            && algorithm.verify_signature(key_bytes, message, signature).is_ok()
+        has_key_for(signer, *algorithm)
+            && algorithm.verify_signature(key, message, signature).is_ok()
     })
+}
+
+fn has_key_for(signer: &Certificate, algorithm: &dyn SignatureVerificationAlgorithm) -> bool {
+    let key = signer.tbs_certificate().subject_public_key_info();
+    is_identifier(&key.algorithm, &algorithm.public_key_alg_id())
 }
 
 /// rustls stores an algorithm identifier without its tag and length.
@@ -288,9 +342,35 @@ fn has_extension(certificate: &Certificate, id: ObjectIdentifier) -> bool {
     extensions.any(|extension| extension.extn_id == id)
 }
 
-/// Compares the first common name, as libpq does, but without wildcards.
-fn has_common_name(certificate: &Certificate, host: &str) -> bool {
-    let subject = certificate.tbs_certificate().subject();
-    let name = subject.iter().find(|attribute| attribute.oid == rfc4519::CN);
-    name.is_some_and(|name| name.value.value().eq_ignore_ascii_case(host.as_bytes()))
+/// Compares the host with the alternative DNS names, even if it is an address. The first common name
+/// counts too, unless an alternative name has the type of the host (PostgreSQL manual, "Client
+/// Verification of Server Certificates"). rustls has already compared the alternative addresses.
+fn matches_by_libpq_rules(certificate: &Certificate, host: &ServerName<'_>) -> bool {
+    let fields = certificate.tbs_certificate();
+    let Ok(extension) = fields.get_extension::<SubjectAltName>() else {
+        return false;
+    };
+    let alternatives = extension.map(|(_, names)| names.0).unwrap_or_default();
+    let is_address = matches!(host, ServerName::IpAddress(_));
+    let mut common_name = fields.subject().iter().find(|attribute| attribute.oid == rfc4519::CN);
+    for alternative in &alternatives {
+        match alternative {
+            GeneralName::DnsName(name) if matches_pattern(name.as_bytes(), host) => return true,
+            GeneralName::DnsName(_) if !is_address => common_name = None,
+            GeneralName::IpAddress(_) if is_address => common_name = None,
+            _ => {}
+        }
+    }
+    common_name.is_some_and(|name| matches_pattern(name.value.value(), host))
+}
+
+/// A leading `*.` stands for one label of a DNS name, but not for a part of an address.
+fn matches_pattern(pattern: &[u8], host: &ServerName<'_>) -> bool {
+    match (pattern.strip_prefix(b"*."), host) {
+        (Some(domain @ [_, ..]), ServerName::DnsName(name)) => {
+            let parent = name.as_ref().split_once('.').map(|(_, parent)| parent);
+            parent.is_some_and(|parent| domain.eq_ignore_ascii_case(parent.as_bytes()))
+        }
+        _ => pattern.eq_ignore_ascii_case(host.to_str().as_bytes()),
+    }
 }

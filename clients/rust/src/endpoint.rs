@@ -93,11 +93,10 @@ async fn connect_to_any(addresses: impl Iterator<Item = SocketAddr>) -> io::Resu
 }
 
 fn tls_connector(ca_pem: Option<&[u8]>) -> Result<TlsConnector, Error> {
-    let certificates = match ca_pem {
-        Some(text) => pem::sections(text).into_iter().flatten().collect(),
-        None => pem::system_certificates(),
+    let trusted = match ca_pem {
+        Some(text) => TrustedCertificates::new(pem::sections(text).into_iter().flatten().collect())
+            .ok_or_else(|| Error::invalid("`ca_pem` has no valid PEM certificate in UTF-8"))?,
+        None => TrustedCertificates::system().map_err(Error::invalid)?,
     };
-    let trusted = TrustedCertificates::new(certificates)
-        .ok_or_else(|| Error::invalid("no trusted certificates; check `ca_pem`"))?;
     Ok(Arc::new(client_builder(trusted).with_no_client_auth()).into())
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use queen_wire::text;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -51,7 +52,8 @@ impl TokenSource {
 }
 
 fn read_token(path: &Path) -> Result<String, Error> {
-    match std::fs::read_to_string(path).as_deref().map(queen_wire::text::trim) {
+    let text = std::fs::read(path).and_then(|bytes| text::decode(&bytes).map(str::to_owned));
+    match text.as_deref().map(str::trim) {
         Ok("") => Err(Error::Invalid(format!("the token file {path:?} is empty"))),
         Ok(token) => Ok(token.to_owned()),
         Err(error) => Err(Error::Invalid(format!("cannot read the token file {path:?}: {error}"))),

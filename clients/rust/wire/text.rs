@@ -1,6 +1,7 @@
 //! Text as people type it, and as editors and shells save it. It is always UTF-8, and no other
 //! encoding is detected.
 
+use std::io;
 use std::ops::{Index, RangeFrom};
 
 /// The UTF-8 byte order mark, with which PowerShell and other Windows programs begin a file.
@@ -13,6 +14,16 @@ where
     T: AsRef<[u8]> + Index<RangeFrom<usize>, Output = T> + ?Sized,
 {
     if text.as_ref().starts_with(BOM) { &text[BOM.len()..] } else { text }
+}
+
+/// Returns the text of a file or a line, without a byte order mark.
+///
+/// # Errors
+/// It is not UTF-8, or has a NUL. UTF-16 without a byte order mark is often valid UTF-8 with NULs.
+pub fn decode(bytes: &[u8]) -> io::Result<&str> {
+    let text = str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+    let problem = "not UTF-8 text; convert it to that encoding";
+    text.map(without_bom).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, problem))
 }
 
 /// Returns a single value, such as a token, without a byte order mark or surrounding white space.

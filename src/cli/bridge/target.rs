@@ -8,7 +8,7 @@ use std::time::Duration;
 use hyper::body::Incoming;
 use hyper::{Response, Uri, header};
 use queen_rpc::{HandlerError, Payload, Request};
-use queen_tls::{TrustedCertificates, client_builder, pem};
+use queen_tls::{TrustedCertificates, client_builder};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
@@ -94,9 +94,8 @@ impl Target {
     pub(super) fn new(url: Uri, slot_count: usize) -> CliResult<Target> {
         let mut tls = None;
         if url.scheme_str() == Some("https") {
-            let trusted = TrustedCertificates::new(pem::system_certificates());
-            let missing = || CliError::Usage("no trusted certificates; check SSL_CERT_FILE".into());
-            let config = client_builder(trusted.ok_or_else(missing)?).with_no_client_auth();
+            let trusted = TrustedCertificates::system().map_err(CliError::Usage)?;
+            let config = client_builder(trusted).with_no_client_auth();
             tls = Some(Arc::new(config).into());
         }
         let slots = Arc::new(Semaphore::new(slot_count));

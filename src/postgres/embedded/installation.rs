@@ -153,8 +153,20 @@ fn pg_config_bin_dir() -> Option<PathBuf> {
     (!dir.is_empty()).then(|| PathBuf::from(dir))
 }
 
+/// A command that inherits no `PG*` variable. libpq and Debian's wrappers read dozens that the
+/// broker ignores, and that select another server, login, TLS mode or version.
+pub fn tool_command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if name.as_encoded_bytes().starts_with(b"PG") {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
 fn query_version(program: &Path) -> Option<u32> {
-    parse_version(&capture_stdout(Command::new(program).arg("--version"))?)
+    parse_version(&capture_stdout(tool_command(program).arg("--version"))?)
 }
 
 /// Returns `None` if the command fails.

@@ -29,7 +29,9 @@ use std::time::Duration;
 
 pub use data_dir::{default_data_dir, lacks_cluster, record_external_database};
 pub use error::EmbeddedError;
-pub use installation::{ClientTools, Installation, find_client_tools, find_installations};
+pub use installation::{
+    ClientTools, Installation, find_client_tools, find_installations, tool_command,
+};
 pub use postmaster::Stopped;
 pub use progress::Progress;
 pub use server::{Address, EmbeddedConfig, EmbeddedPostgres, Started, address_in};

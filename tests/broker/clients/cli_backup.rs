@@ -43,6 +43,10 @@ fn variables_of_libpq_do_not_choose_the_database() {
         ("DATABASE_URL", target.url()),
         ("PGSERVICEFILE", services.display().to_string()),
         ("PGSERVICE", "other".to_owned()),
+        // The broker ignores these too, and each of them makes libpq fail.
+        ("PGGSSENCMODE", "require".to_owned()),
+        ("PGCHANNELBINDING", "require".to_owned()),
+        ("PGCLIENTENCODING", "unknown".to_owned()),
     ])
     .run(&[
         (&format!("restore {file}"), 0, &format!("to database \"{}\" on", target.name())),

@@ -298,6 +298,10 @@ const checks = {
       const path = `${directory}/token`;
       process.env = { QUEEN_URL: address, QUEEN_TOKEN: "ignored", QUEEN_TOKEN_FILE: path };
       assert.throws(() => new Client(), { code: "ENOENT" });
+      for (const mark of ["\ufeff", ""]) {
+        writeFileSync(path, `${mark}old\n`, "utf16le");
+        assert.throws(() => new Client(), /\/token" is not UTF-8/);
+      }
       writeFileSync(path, "old\n");
       const client = new Client();
       process.env = env;

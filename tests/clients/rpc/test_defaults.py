@@ -283,6 +283,14 @@ def test_token_may_have_a_byte_order_mark_and_a_line_break(monkeypatch, tmp_path
     assert Client()._settings.get_token() == "secret"
 
 
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
+def test_token_file_in_utf_16_is_named(monkeypatch, tmp_path, encoding):
+    (tmp_path / "token").write_text("secret\r\n", encoding=encoding)
+    monkeypatch.setenv("QUEEN_TOKEN_FILE", str(tmp_path / "token"))
+    with pytest.raises(ValueError, match="/token' is not UTF-8"):
+        Client()
+
+
 SECRET = "0123456789abcdef" * 2
 
 

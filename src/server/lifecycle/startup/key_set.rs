@@ -10,12 +10,16 @@ const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
 /// A lookup takes 10 s if two name servers are silent.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Returns the file that `location` names, if it is not the URL of a server.
+pub(super) fn path(location: &str) -> Option<&str> {
+    location.strip_prefix("file://").or((!location.contains("://")).then_some(location))
+}
+
 /// `location` is a URL or a path.
 pub(super) fn fetch(location: &str) -> io::Result<Vec<u8>> {
-    let reader: Box<dyn Read> = match location.split_once("://") {
-        None => Box::new(File::open(location)?),
-        Some(("file", path)) => Box::new(File::open(path)?),
-        Some(_) => {
+    let reader: Box<dyn Read> = match path(location) {
+        Some(path) => Box::new(File::open(path)?),
+        None => {
             let response =
                 HttpClient::new(location, FETCH_TIMEOUT).get(location).map_err(io::Error::other)?;
             if response.status() != 200 {

@@ -304,7 +304,9 @@ fn token_verifier(config: &Config, jwt: &JwtConfig) -> Result<Arc<TokenVerifier>
     let keys = match jwt.keys() {
         JwtKeys::Fixed(key) => KeyStore::fixed(key),
         JwtKeys::Set { location, refresh } => {
+            let name = key_set::path(&location).map(|path| format!("{path}: ")).unwrap_or_default();
             KeyStore::watch(move || key_set::fetch(&location), jwt.tokens.algorithm, refresh)
+                .map_err(|err| io::Error::new(err.kind(), format!("{name}{err}")))
                 .map_err(add_hint)
                 .map_err(os_error("loading JWT_JWKS_URL"))?
         }

@@ -11,7 +11,7 @@ use queen_postgres::{ConnectSettings, DbError, Session};
 use queen_tls::{AnyCertificate, provider, verifier};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, GeneralSubtree, IsCa, Issuer, KeyPair,
-    NameConstraints, SigningKey, date_time_ymd,
+    NameConstraints, PKCS_ECDSA_P384_SHA384, SanType, SigningKey, date_time_ymd,
 };
 use rustls::pki_types::PrivateKeyDer;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -55,11 +55,16 @@ impl Identity {
         Identity { params, key, der }
     }
 
-    /// As from `openssl x509 -req` before OpenSSL 3.2.
-    fn issue_version_1(&self, params: CertificateParams) -> Identity {
+    fn issue(&self, params: CertificateParams) -> Identity {
         let key = KeyPair::generate().unwrap();
         let signed = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key)).unwrap();
-        let parts = Vec::<Any>::from_der(signed.der()).unwrap();
+        Identity { params, key, der: signed.der().to_vec() }
+    }
+
+    /// As from `openssl x509 -req` before OpenSSL 3.2.
+    fn issue_version_1(&self, params: CertificateParams) -> Identity {
+        let Identity { params, key, der } = self.issue(params);
+        let parts = Vec::<Any>::from_der(&der).unwrap();
         let [fields, algorithm, _] = parts.try_into().unwrap();
         // The version and the extensions are the only tagged fields.
         let mut fields: Vec<Any> = fields.decode_as().unwrap();
@@ -212,5 +217,70 @@ fn trusted_self_signed_certificate_is_checked_for_name_and_validity() {
             None => drop(result.expect("the certificate is trusted")),
             Some(cause) => assert_rejected(result, cause),
         }
+    }
+}
+
+#[test]
+fn host_names_match_as_in_libpq() {
+    let database = &Arc::new(Server::start(true)).database();
+    let root = Identity::self_signed(named("root"));
+    let params = |common_name: &str, alternative: Option<&SanType>| {
+        let mut params = named(common_name);
+        params.subject_alt_names.extend(alternative.cloned());
+        params
+    };
+    let dns_name = |name: &str| SanType::DnsName(name.try_into().unwrap());
+    let address = SanType::IpAddress([192, 0, 2, 1].into());
+    // `open` sets `hostaddr`, so a host is only compared with the certificate.
+    for (common_name, alternative, accepted, rejected) in [
+        ("*.db.example", None, "a.DB.example", &["db.example", "a.b.db.example"][..]),
+        (HOST, Some(&address), HOST, &["other.example"]),
+        ("127.0.0.1", Some(&dns_name(HOST)), "127.0.0.1", &["127.0.0.2"]),
+        ("127.0.0.1", Some(&address), "192.0.2.1", &["127.0.0.1"]),
+        (HOST, Some(&dns_name("127.0.0.1")), "127.0.0.1", &[HOST]),
+        ("*.0.0.1", Some(&dns_name(HOST)), HOST, &["127.0.0.1"]),
+    ] {
+        serve(database, &root.issue(params(common_name, alternative)));
+        verify(database, &root, &format!("host={accepted}")).expect(common_name);
+        for host in rejected {
+            assert_rejected(verify(database, &root, &format!("host={host}")), "not valid for");
+        }
+    }
+
+    // The common name must not bypass a name constraint.
+    let mut constrained = named("constrained");
+    constrained.name_constraints = Some(NameConstraints {
+        permitted_subtrees: vec![GeneralSubtree::DnsName("other.example".to_owned())],
+        excluded_subtrees: Vec::new(),
+    });
+    let constrained = Identity::self_signed(constrained);
+    serve(database, &constrained.issue(params(HOST, Some(&address))));
+    assert_rejected(verify(database, &constrained, ""), "directly trusted issuer");
+}
+
+#[test]
+fn errors_name_the_unsupported_algorithm_and_advise_another_mode() {
+    let database = &Arc::new(Server::start(true)).database();
+    // rcgen cannot make a P-521 key. The signature of a root is not checked, so change its curve.
+    let (params, key) = (named("root"), KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).unwrap());
+    let mut der = params.self_signed(&key).unwrap().der().to_vec();
+    let p384 = [6, 5, 0x2b, 0x81, 4, 0, 0x22];
+    let start = der.windows(p384.len()).position(|bytes| bytes == p384).unwrap();
+    der[start + p384.len() - 1] = 0x23;
+    let root = Identity { params, key, der };
+    for server in [root.issue(named(HOST)), root.issue_version_1(named(HOST))] {
+        serve(database, &server);
+        assert_rejected(verify(database, &root, ""), "P-521");
+    }
+    let reason = connection_error(verify(database, &root, "sslmode=require"));
+    assert_eq!(reason.matches("sslmode=require").count(), 1, "{reason}");
+
+    // This fails the handshake as a server's P-521 key does.
+    let has_groups = database.value("current_setting('server_version_num')::int >= 180000");
+    let setting = if has_groups.starts_with('t') { "ssl_groups" } else { "ssl_ecdh_curve" };
+    configure(database, &[(setting, "secp521r1")]);
+    for result in [open(database, "sslmode=require"), verify(database, &root, "")] {
+        let reason = connection_error(result);
+        assert!(reason.contains("P-521") && !reason.contains("sslmode=require"), "{reason}");
     }
 }

@@ -383,8 +383,11 @@ fn http_url(text: &str) -> Result<Uri, &'static str> {
 }
 
 pub(super) fn json(text: &str) -> Result<Box<RawValue>, String> {
-    serde_json::from_str(queen_wire::text::without_bom(text))
-        .map_err(|error| format!("not JSON ({error}); quote text as '\"text\"'"))
+    serde_json::from_str(queen_wire::text::without_bom(text)).map_err(not_json)
+}
+
+pub(super) fn not_json(problem: impl std::fmt::Display) -> String {
+    format!("not JSON ({problem}); quote text as '\"text\"'")
 }
 
 pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {

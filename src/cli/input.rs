@@ -3,6 +3,8 @@
 use std::io::{self, BufRead, BufReader, Read};
 use std::time::{Duration, Instant};
 
+use queen_api::nesting::is_deeper_than;
+use queen_types::limits::NESTING_MAX;
 use queen_wire::text;
 use rustix::event::PollFlags;
 use serde::de::IgnoredAny;
@@ -88,20 +90,33 @@ impl JsonLines<'_> {
 
 /// The error completes "line 7 is".
 fn parse(line: &[u8]) -> Result<Option<Json>, String> {
-    let line = str::from_utf8(line).map_err(|_| "not UTF-8; convert the input to that encoding")?;
-    let line = text::trim(line);
-    if line.is_empty() {
+    let line = text::decode(line).map_err(|error| error.to_string())?;
+    let value = line.trim();
+    if value.is_empty() {
         return Ok(None);
     }
-    args::json(line).map(Some).map_err(|problem| {
-        let first = serde_json::Deserializer::from_str(line).into_iter::<IgnoredAny>().next();
+    // The broker would name the message's position in a request instead of its line.
+    if is_deeper_than(value, NESTING_MAX) {
+        return Err(format!("nested deeper than {NESTING_MAX} levels"));
+    }
+    serde_json::from_str(value).map(Some).map_err(|error| {
+        let first = serde_json::Deserializer::from_str(value).into_iter::<IgnoredAny>().next();
         let is_malformed = matches!(first, Some(Err(error)) if !error.is_eof());
         // Unquoted text can begin with a value, as in `404 Not Found`.
-        if is_malformed || !line.starts_with(['{', '[']) {
-            return problem;
+        if is_malformed || !value.starts_with(['{', '[']) {
+            return args::not_json(with_column(&error, line));
         }
         "not exactly one JSON value; write one value for each line, as `jq -c` does".to_owned()
     })
+}
+
+/// Replaces the parser's position, which is in bytes of the trimmed line, with a column of `line`.
+fn with_column(error: &serde_json::Error, line: &str) -> String {
+    let message = error.to_string();
+    let (problem, _) = message.rsplit_once(" at line ").unwrap_or((&message, ""));
+    let end = line.len() - line.trim_start().len() + error.column();
+    let column = line.char_indices().take_while(|(start, _)| *start < end).count();
+    format!("{problem} at column {column}")
 }
 
 /// Standard input, whose reads fail after a signal.

@@ -9,7 +9,9 @@ use queen_rpc::TokenSource;
 use serde_json::json;
 
 use super::cli::{Shell, Tail, on_database, read_line};
+use crate::postgres::directories::assert_refuses;
 use crate::server::jwks::{new_key, with_key_set};
+use crate::support::broker::free_port;
 use crate::support::data_dir::DataDir;
 use crate::support::tls::Certificate;
 use crate::support::token::{SECRET, bearer};
@@ -63,12 +65,16 @@ fn payloads_may_follow_a_byte_order_mark() {
 fn unusable_input_is_explained_with_its_line() {
     let broker = BrokerBuilder::any().start();
     let shell = Shell::at(&broker);
+    let nested = format!("1\n\n{}{}", "[".repeat(121), "]".repeat(121));
     for (input, problem, advice) in [
         (&b"\n{\n  \"a\": 1\n}\n"[..], "line 2 is", "one value for each line"),
         (b"[{\"a\": 1},\n {\"a\": 2}]", "line 1 is", "one value for each line"),
         (b"{\"a\": 1} {\"a\": 2}", "line 1 is", "one value for each line"),
         (b"1\n\"caf\xe9\"\n", "line 2 is", "UTF-8"),
         (b"\xff\xfe1\0\r\0\n\0", "line 1 is", "UTF-8"),
+        (b"1\0\r\0\n\0", "line 1 is", "UTF-8"),
+        (b"1\n2\n  [\"\xc3\xa9\", x]\n", "line 3 is", "(expected value at column 9)"),
+        (nested.as_bytes(), "line 3 is", "nested deeper than 120"),
         (b"hello", "line 1 is", "quote text"),
         (b"404 Not Found", "line 1 is", "quote text"),
     ] {
@@ -77,6 +83,7 @@ fn unusable_input_is_explained_with_its_line() {
         let output = push.wait_with_output().unwrap();
         let error = String::from_utf8(output.stderr).unwrap();
         assert!(error.contains(problem) && error.contains(advice), "{error}");
+        assert_eq!(error.matches(" at line ").count(), 0, "{error}");
         assert_eq!(output.status.code(), Some(2));
     }
 }
@@ -152,6 +159,38 @@ async fn pem_files_may_have_byte_order_marks() {
     }
     let options = queen_rpc::Options { ca_pem: Some(bundle.into()), ..Default::default() };
     queen_rpc::Client::new(&[url], options).unwrap().members("q").await.unwrap();
+}
+
+#[test]
+fn files_in_utf_16_are_named() {
+    let certificate = Certificate::marked_as_ca("127.0.0.1", 2000, 2100);
+    let broker = BrokerBuilder::any().with_tls(&certificate).start();
+    let directory = DataDir::empty();
+    let files = &certificate.files;
+    let [chain, key] = [&files.chain, &files.key].map(|path| fs::read_to_string(path).unwrap());
+    for mark in [BOM, ""] {
+        let save = |name: &str, text: &str| {
+            let path = directory.root().join(name);
+            let text = format!("{mark}{text}");
+            fs::write(&path, Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes)))
+                .unwrap();
+            path.display().to_string()
+        };
+        let (chain, key) = (save("chain", &chain), save("key", &key));
+        let (token, keys) = (save("token", "a.b.c\r\n"), save("keys", r#"{"keys":[]}"#));
+        for (name, path) in [("QUEEN_TOKEN_FILE", &token), ("SSL_CERT_FILE", &chain)] {
+            let url = format!("https://{}", broker.address());
+            let shell = Shell(vec![("QUEEN_URL", url), (name, path.clone())]);
+            let output = shell.spawn("push q -e 1").wait_with_output().unwrap();
+            let error = String::from_utf8(output.stderr).unwrap();
+            assert!(error.contains(path) && error.contains("UTF-8"), "{name}: {error}");
+        }
+        let with_tls = || BrokerBuilder::any().with_tls(&certificate);
+        assert_refuses(&with_tls().set("QUEEN_TLS_CERT", &chain), 78, &[&chain, "UTF-8"]);
+        assert_refuses(&with_tls().set("QUEEN_TLS_KEY", &key), 78, &[&key, "UTF-8"]);
+        let failure = with_key_set(&keys).start_expecting_failure(free_port());
+        assert!(failure.output.contains(&format!("{keys}: not UTF-8")), "{failure:?}");
+    }
 }
 
 #[test]

@@ -49,7 +49,7 @@ const MAC_BYTES: usize = 32;
 
 /// The version of the peer protocol. Brokers of different versions do not link, so a release that
 /// changes it needs a full stop (docs/internals/contributing.md).
-const VERSION: u16 = 5;
+const VERSION: u16 = 6;
 
 static KNOWN_ADDRESSES: KnownAddresses = KnownAddresses::new();
 

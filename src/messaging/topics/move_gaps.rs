@@ -1,14 +1,16 @@
-//! Decides when the topics and queues that have moved to this broker need another gap.
+//! Decides when the topics and queues of this broker need a gap because the members have changed.
 //!
 //! Brokers adopt a placement at different times, so a former owner may accept messages after
 //! the consumers have left. A gap therefore follows when the census shows that every broker has
 //! adopted the placement. An owner that was evicted or excluded takes no part in the census. It
-//! normally learns of its removal within [`REPEAT_MS`], and at the latest when it joins again, so a
-//! gap follows at both times.
+//! normally learns of its removal within [`REPEAT_MS`], so another gap follows then.
+//!
+//! Those gaps are for what has moved. After a join, all topics and queues get one: the new broker may
+//! have served any of them by itself, and it cannot know what a process that it replaces has accepted.
 
 use std::sync::Arc;
 
-use queen_types::{BrokerNumber, MonoTime, MovedQueues, Placement};
+use queen_types::{MonoTime, MovedQueues, Placement};
 
 const REPEAT_MS: u64 = 5_000;
 
@@ -19,6 +21,8 @@ pub(crate) struct MoveGaps {
     settled: Option<Arc<Placement>>,
     awaits_census: bool,
     awaits_lost_owner: bool,
+    /// A broker has joined since the end of the last census.
+    has_join: bool,
     /// When a gap is due even without the census.
     repeat_at: Option<MonoTime>,
 }
@@ -46,7 +50,9 @@ impl MoveGaps {
         } else if !has_census_ended {
             return None;
         }
-        let moved = MovedQueues { settled: self.settled.clone(), current: Arc::clone(placement) };
+        let settled = self.settled.clone().filter(|_| !self.has_join);
+        let moved = MovedQueues { settled, current: Arc::clone(placement) };
+        self.has_join &= self.awaits_census;
         if !self.awaits_census && !self.awaits_lost_owner {
             self.settled = Some(Arc::clone(placement));
             self.repeat_at = None;
@@ -63,19 +69,14 @@ impl MoveGaps {
         self.awaits_census = true;
         self.repeat_at = Some(now.after_ms(REPEAT_MS));
         self.awaits_lost_owner |= previous.loses_owner(next);
-    }
-
-    /// Records that a broker has got `number` after an eviction or exclusion. Until then, it may have
-    /// served any topic.
-    pub(crate) fn on_rejoined(&mut self, number: BrokerNumber) {
-        self.settled.take_if(|settled| settled.last_joined < number);
+        self.has_join |= previous.last_joined != next.last_joined;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use queen_types::{PlacementKey, TenantId};
+    use queen_types::{BrokerNumber, PlacementKey, TenantId};
 
     /// Which of broker 1's topics get a gap.
     fn poll(
@@ -105,10 +106,11 @@ mod tests {
     }
 
     #[test]
-    fn first_broker_needs_no_gap_when_another_joins() {
+    fn first_broker_needs_a_gap_only_when_another_joins() {
         let gaps = &mut MoveGaps::default();
         assert_eq!(poll(gaps, 0, &[1], true), "none");
-        assert_eq!(poll(gaps, 0, &[1, 2], true), "none");
+        assert_eq!(poll(gaps, 0, &[1, 2], false), "none");
+        assert_eq!(poll(gaps, 0, &[1, 2], true), "all");
         assert_eq!(gaps.due_at(), MonoTime::NEVER);
     }
 
@@ -128,10 +130,7 @@ mod tests {
         assert_eq!(poll(gaps, 0, &[1, 3], true), "moved");
         assert_eq!(poll(gaps, 1, &[1, 3], true), "none");
         assert_eq!(poll(gaps, REPEAT_MS, &[1, 3], true), "moved");
-        gaps.on_rejoined(4);
         assert_eq!(poll(gaps, 60_000, &[1, 3, 4], true), "all");
-        gaps.on_rejoined(4);
-        assert_eq!(poll(gaps, 90_000, &[1, 3, 4, 5], true), "none");
         assert_eq!(gaps.due_at(), MonoTime::NEVER);
     }
 }

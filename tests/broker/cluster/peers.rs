@@ -29,7 +29,7 @@ impl<'a> Dialer<'a> {
         let query =
             "SELECT incarnation, secret FROM queen.broker, queen.cluster WHERE address = $1";
         let row = database.client().query_one(query, &[&broker.address().to_string()]).unwrap();
-        Dialer { broker, incarnation: row.get(0), secret: row.get(1), protocol: "queen-peer/5" }
+        Dialer { broker, incarnation: row.get(0), secret: row.get(1), protocol: "queen-peer/6" }
     }
 
     fn mac(&self, step: &str, challenge: &[u8]) -> Vec<u8> {
@@ -57,7 +57,7 @@ impl<'a> Dialer<'a> {
         // Released brokers accept only these bytes.
         assert_eq!(head, b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer\r\n\r\n");
         let challenge = read::<18>(&client);
-        assert_eq!(challenge[..2], [0, 5], "the version precedes the nonce");
+        assert_eq!(challenge[..2], [0, 6], "the version precedes the nonce");
         assert_eq!(self.mac("accept", &challenge), read::<32>(&client));
         (client, self.mac("confirm", &challenge))
     }
@@ -113,10 +113,10 @@ fn peer_of_another_version_is_rejected_and_logged() {
     let dialer = |protocol| Dialer { protocol, ..Dialer::new(&pair.leader, &pair.database) };
     // Only the first rejection is logged, so a client without the secret must not cause it.
     Dialer { secret: vec![0; 32], ..dialer("queen-peer/1") }.send_hello().read().expect(403);
-    for protocol in ["queen-peer/6", "queen-peer/4", "queen-peer/5, queen-peer/6"] {
+    for protocol in ["queen-peer/7", "queen-peer/5", "queen-peer/6, queen-peer/7"] {
         dialer(protocol).send_hello().read().expect(403);
     }
-    let error = "speaks queen-peer/6, because this one speaks queen-peer/5. Stop all brokers";
+    let error = "speaks queen-peer/7, because this one speaks queen-peer/6. Stop all brokers";
     eventually("the versions are logged", || pair.leader.output().contains(error));
 }
 

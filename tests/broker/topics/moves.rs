@@ -38,8 +38,6 @@ fn gap_follows_a_publish_to_the_old_owner() {
     let old_owner = start(database.proxy_url(link.port));
     old_owner.wait_for_brokers(1);
     let moved = name_with_owners(2, 1, 2);
-    let kept = name_with_owners(1, 2, 2);
-    let (mut on_kept, kept_subscription) = subscribe(&old_owner, &kept);
 
     link.set_blocked(true);
     let new_owner = start(database.url());
@@ -52,11 +50,34 @@ fn gap_follows_a_publish_to_the_old_owner() {
 
     link.set_blocked(false);
     on_moved.expect_gap(moved_subscription);
+}
 
-    wait_until_formed(&[&old_owner, &new_owner]);
-    publish(&old_owner, &kept, "received");
-    assert_eq!(on_kept.payloads(kept_subscription, 1), ["received"]);
-    on_kept.assert_idle();
+#[test]
+fn gap_follows_the_publishes_that_a_broker_accepts_before_it_joins() {
+    let database = Database::create();
+    let owner = start(database.url());
+    owner.wait_for_brokers(1);
+    // The join does not move this queue.
+    let name = name_with_owners(1, 2, 2);
+    let (mut session, subscription) = subscribe(&owner, &name);
+    let queue = owner.queue_named(&name);
+    let has_gap = |wait_ms: u32| {
+        let query = format!("group=cache&autoAck=true&gaps=true&wait=true&timeout={wait_ms}");
+        queue.get(&queue.pop_target(&query)).expect(200)["gap"] == true
+    };
+    assert_eq!([1, 1].map(has_gap), [true, false]);
+
+    let link = Link::start();
+    link.set_target(database.port());
+    link.set_blocked(true);
+    let newcomer = start(database.proxy_url(link.port));
+    (0..20).for_each(|_| publish(&newcomer, &name, "missed"));
+    session.assert_idle();
+
+    link.set_blocked(false);
+    wait_until_formed(&[&owner, &newcomer]);
+    session.expect_gap(subscription);
+    eventually_within(WAIT_TIMEOUT, "the group gets a gap", || has_gap(1_000));
 }
 
 #[test]

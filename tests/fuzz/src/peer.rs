@@ -42,7 +42,7 @@ pub(crate) fn checks() -> Vec<Check> {
         Check::new(
             hello,
             [format!(
-                "GET / HTTP/1.0\r\nupgrade: queen-peer/5\r\nx-queen-peer: {}\r\n\r\n",
+                "GET / HTTP/1.0\r\nupgrade: queen-peer/6\r\nx-queen-peer: {}\r\n\r\n",
                 "a0".repeat(48)
             )],
         ),

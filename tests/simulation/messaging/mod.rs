@@ -11,6 +11,7 @@ mod clients;
 mod cluster;
 mod observers;
 mod refusals;
+mod restarts;
 mod scenarios;
 mod sessions;
 mod steering;

@@ -213,6 +213,13 @@ groups:
         annotations:
           summary: "{{ $labels.queue }} is at least 90% full and rejects pushes at its limit; add consumers or raise the limit."
 
+      # The broker applies the threshold and leaves out feeds, so this needs no `for`.
+      - alert: QueenQueueDropsMessages
+        expr: queen_queue_recent_drops > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.queue }} drops messages although it has consumers; see Messages are dropped in docs/operations/runbook.md."
+
       - alert: QueenPaused
         expr: max by (job, switch) (queen_paused) == 1
         for: 15m

@@ -32,6 +32,7 @@ tests:
       - {series: 'queen_queue_blocked_groups', values: 1x30}
       - {series: 'queen_queue_samples_missing', values: 1x30}
       - {series: 'queen_queue_fill_ratio', values: 0.95x30}
+      - {series: 'queen_queue_recent_drops', values: 186x30}
       - {series: 'queen_paused', values: 1x30}
       - {series: 'queen_timer_lag_seconds', values: 60x30}
       - {series: 'queen_budget_fill_ratio', values: 0.95x30}
@@ -43,7 +44,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: "{}", value: 32}]
+        exp_samples: [{labels: "{}", value: 33}]
 
   - name: an idle broker raises no alert
     interval: 1m
@@ -74,6 +75,7 @@ tests:
       - {series: 'queen_queue_blocked_groups', values: 0x30}
       - {series: 'queen_queue_samples_missing', values: 0x30}
       - {series: 'queen_queue_fill_ratio', values: 0x30}
+      - {series: 'queen_queue_recent_drops', values: 0x30}
       - {series: 'queen_paused', values: 0x30}
       - {series: 'queen_timer_lag_seconds', values: 0x30}
       - {series: 'queen_budget_fill_ratio', values: 0.01x30}
@@ -128,6 +130,20 @@ tests:
             exp_annotations:
               summary: a cannot reach the broker b.
               description: Check the network between them, and the peer's QUEEN_ADVERTISE_ADDR.
+
+  - name: one burst of drops fires and resolves, and the drops of a feed do not
+    interval: 5s
+    input_series:
+      - {series: 'queen_queue_recent_drops{queue="add"}', values: 0x11 186x11 0x20}
+      - {series: 'queen_queue_recent_drops{queue="prices"}', values: 0x44}
+      - {series: 'queen_queue_dropped_total{queue="prices"}', values: 0+500x44}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 55s, exp_samples: []}
+      - expr: ALERTS
+        eval_time: 60s
+        exp_samples:
+          - {labels: 'ALERTS{alertname="QueenQueueDropsMessages",alertstate="firing",queue="add",severity="warning"}', value: 1}
+      - {expr: ALERTS, eval_time: 3m, exp_samples: []}
 
   - name: problems of services and topics fire at the next scrape and resolve, and application errors do not
     interval: 5s

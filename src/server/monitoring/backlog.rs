@@ -118,6 +118,8 @@ pub(super) struct QueueSeries {
     /// The fraction of the limit at which pushes are rejected. `None` if they never are.
     pub(super) fill: Option<f64>,
     pub(super) stuck_groups: StuckGroups,
+    /// The messages of the queue's `dropped_messages` in the attention list.
+    pub(super) recent_drops: u64,
     pub(super) is_only_from_users: bool,
 }
 
@@ -127,6 +129,7 @@ impl QueueSeries {
         self.traffic += increase;
         self.fill = self.fill.into_iter().chain(queue.fill).reduce(f64::max);
         self.stuck_groups += queue.stuck_groups;
+        self.recent_drops += queue.recent_drops;
     }
 
     /// Keeps only the running totals.
@@ -171,7 +174,8 @@ impl TopQueues {
         increase: QueueTraffic,
     ) {
         self.total.combine(&queue, increase);
-        let is_troubled = queue.stuck_groups.all + queue.traffic.topic.lost > 0
+        let is_troubled = queue.stuck_groups.all + queue.recent_drops + queue.traffic.topic.lost
+            > 0
             || queue.fill.is_some_and(|fill| fill >= FULL);
         let waiting = queue.backlog.lag + queue.backlog.dead_letters;
         let rank =

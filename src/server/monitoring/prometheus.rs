@@ -279,6 +279,8 @@ fn backlog(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
     add_queues(family, durable, naming, |queue| queue.stuck_groups.all);
     let family = out.gauge("queen_queue_fill_ratio", "Usage of the limit that rejects pushes");
     add_queues(family, &all, naming, |queue| Value::Ratio(queue.fill.unwrap_or(0.0)));
+    let family = out.gauge("queen_queue_recent_drops", "Messages that live consumers have lost");
+    add_queues(family, &all[1..], naming, |queue| queue.recent_drops);
     let family = out.gauge("queen_queue_sample_age_seconds", "Age of the gauges of a large queue");
     add_queues(family, durable, naming, |queue| queue.backlog.sample_age_s);
     out.gauge("queen_queue_samples_missing", "Durable queues without current gauges")

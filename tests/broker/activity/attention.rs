@@ -298,6 +298,72 @@ fn ordinary_use_needs_no_attention() {
 }
 
 #[test]
+fn drops_are_reported_only_if_a_consumer_has_lost_messages() {
+    // No consumer may count as gone, however slowly the test runs.
+    let fixture = start(&[("QUEEN_STALL_MS", "3600000")]);
+    let tenant = Tenant::on(&fixture.broker);
+    let pop = |query: &str| tenant.get(&format!("ephemeral/pop?queue={query}"));
+    let push = |queue: &str, partition: &str, count: usize, ttl_ms: u32| {
+        let messages = vec![json!({"payload": 1, "ttlMs": ttl_ms}); count];
+        let body = json!({"queue": queue, "partition": partition, "messages": messages});
+        tenant.post("ephemeral/push", body).expect(201);
+    };
+    let expire = |queue: &str, partition: &str, count: usize| {
+        push(queue, partition, count, 200);
+        eventually_within(WAIT_TIMEOUT, "the messages expire", || {
+            tenant.get(&format!("ephemeral/queues/{queue}/depth"))["drops"]["ttl"] == count
+        });
+    };
+    configure_ephemeral(&tenant, "prices", json!({"policy": "dropOldest"}));
+    configure_ephemeral(&tenant, "failing", json!({"retryLimit": 1}));
+    let consumers = [
+        "prices&group=screen",
+        "cursors&group=screen",
+        "room&group=stays&partition=a",
+        "replies&partition=waits",
+        "rare",
+        "add&group=workers",
+        "shard&partition=a",
+    ];
+    let gone = ["room&group=left&partition=b", "replies&partition=left", "d41d8c"];
+    for consumer in consumers.iter().chain(&gone) {
+        pop(&format!("{consumer}&autoAck=true"));
+    }
+    push("cursors", "a", 20, 0);
+    expire("prices", "a", 20);
+    expire("room", "b", 20);
+    expire("replies", "left", 20);
+    expire("d41d8c", "a", 20);
+    expire("rare", "a", 9);
+    // Once these are reported, the queues above have been sampled often enough too.
+    expire("add", "a", 186);
+    expire("shard", "a", 11);
+    push_ephemeral(&tenant, "failing", 10);
+    let messages = pop("failing&batch=10")["messages"].take();
+    let acks = column(&messages, "id").into_iter().map(|id| json!({"id": id, "status": "retry"}));
+    let acks = json!({"queue": "failing", "acks": Vec::from_iter(acks)});
+    tenant.post("ephemeral/ack", acks).expect(200);
+
+    let causes = [
+        "The queue recently dropped 186 messages that group workers had not consumed.",
+        "The queue recently dropped 11 messages that the default group had not consumed.",
+        "The queue recently dropped 10 messages at the retry limit.",
+    ];
+    let list = poll(&tenant, "attention?perKind=9", |list| {
+        consumers.iter().for_each(|consumer| _ = pop(&format!("{consumer}&autoAck=true")));
+        causes.iter().all(|cause| column(&list["items"], "cause").contains(cause))
+    });
+    assert_eq!(
+        lines(&list),
+        ["add", "shard", "failing"].map(|it| format!("dropped_messages {it}"))
+    );
+    eventually_within(WAIT_TIMEOUT, "the gauge agrees with the list", || {
+        let series = r#"queen_queue_recent_drops{class="ephemeral",queue="*"} 207"#;
+        fixture.broker.metrics().lines().any(|line| line == series)
+    });
+}
+
+#[test]
 fn pauses_and_their_effects_are_listed_once() {
     let cluster = start_cluster(Database::create(), SETTINGS);
     let [leader, follower] = cluster.brokers;

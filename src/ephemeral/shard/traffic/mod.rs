@@ -161,6 +161,16 @@ impl Shard {
         }
     }
 
+    /// Records a push with a TTL of 0, if the queue exists.
+    #[cold]
+    pub(crate) fn record_immediate_push(&mut self, now: MonoTime, tenant: TenantId, name: &str) {
+        if let Some(QueueKey::Active(key)) = self.find_name(tenant, name) {
+            self.queues[key].shared.record_immediate_push(now);
+        } else if let Some(shared) = self.registry.peek(tenant, name) {
+            shared.record_immediate_push(now);
+        }
+    }
+
     pub(crate) fn publish_due_traffic(&mut self, now: MonoTime) {
         if self.changed_queues.publish_at.is_none_or(|at| at > now) {
             return;

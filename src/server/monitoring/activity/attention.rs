@@ -37,6 +37,7 @@ pub(super) enum Kind {
     FailingGroup,
     FullQueue,
     RejectedPushes,
+    DroppedMessages,
     LostMessages,
     FullDedupCache,
     Spooled,

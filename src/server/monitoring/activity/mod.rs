@@ -5,6 +5,7 @@
 //! request merges the parts, even if there is only one.
 
 pub(crate) mod attention;
+mod drops;
 pub(crate) mod listing;
 mod paging;
 mod queue;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::drops::{DropSeries, Drops};
 use queen_api::timestamp::Timestamp;
 use queen_durable::stats::sampler::Backlog;
 use queen_ephemeral::registry::SharedQueue;
@@ -122,6 +123,7 @@ pub(super) struct QueueActivity {
     pub(super) is_declared: bool,
     /// An ephemeral queue that has no use apart from any calls and publishes.
     pub(super) is_without_messages_or_groups: bool,
+    drops: Option<Box<Drops>>,
     recent: Option<Box<Recent>>,
 }
 
@@ -196,6 +198,9 @@ impl QueueActivity {
             is_inbox,
             is_declared,
             is_without_messages_or_groups: !queue.is_used_for_messages(),
+            drops: (traffic.dropped > 0)
+                .then(|| Drops::sample(queue, queen_runtime::now()))
+                .flatten(),
             ..QueueActivity::default()
         }
     }
@@ -228,6 +233,7 @@ impl QueueActivity {
         previous: Option<&QueueActivity>,
         baseline: QueueTraffic,
         time: &PassTime,
+        stall: Duration,
     ) -> QueueTraffic {
         let mut before = previous.map_or(baseline, |previous| previous.traffic);
         self.recent = previous.and_then(|previous| previous.recent.clone());
@@ -239,6 +245,9 @@ impl QueueActivity {
             self.recent = None;
         }
         let increase = increase(before, self.traffic);
+        if let Some(drops) = &mut self.drops {
+            drops.follow(previous.and_then(|it| it.drops.as_deref()), increase.dropped, stall);
+        }
         if self.unconsumed > 0
             && increase.popped == 0
             && self.traffic.consumers == self.traffic.subscribers
@@ -338,6 +347,16 @@ impl QueueActivity {
     pub(super) fn recent_rejections(&self, now: Instant) -> u64 {
         let rejections = self.recent.as_ref().and_then(|recent| recent.rejections);
         rejections.filter(|&(_, at)| now - at < REJECTION_PERIOD).map_or(0, |(count, _)| count)
+    }
+
+    /// Whether a consumer group has ever missed a message of this queue, which is no feed.
+    pub(super) fn has_drops(&self) -> bool {
+        self.drops.is_some()
+    }
+
+    /// The recent losses of its consumers, if they need attention.
+    pub(super) fn reported_drops(&self) -> Option<&DropSeries> {
+        self.drops.as_ref()?.reported()
     }
 
     pub(super) fn has_recent_dedup_miss(&self, now: Instant) -> bool {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::Snapshot;
 use super::attention::{Item, Kind, Rank, Severity};
+use super::drops::DropSeries;
 use super::queue::QueueActivity;
 use super::services::rules::ServiceProblem;
 use crate::monitoring::BrokerState;
@@ -38,6 +39,7 @@ pub(super) struct Finding<'a> {
 #[derive(Clone, Copy)]
 enum Problem<'a> {
     Service(ServiceProblem),
+    Dropped(&'a DropSeries),
     LostMessages { per_second: u64 },
     Stuck(&'a TroubledGroup),
     Failing { lag: u64 },
@@ -109,6 +111,7 @@ pub(super) fn findings<'a>(
                 consumers,
                 sample_problem(queue),
                 dead_letter_problem(queue),
+                queue.reported_drops().map(Problem::Dropped),
                 loss_problem(queue, snapshot),
                 dedup_problem(queue, snapshot),
             ];
@@ -191,6 +194,7 @@ impl Finding<'_> {
         use Severity::{Critical, Warning};
         let (severity, kind, size) = match self.problem {
             Problem::Service(problem) => return problem.rank(),
+            Problem::Dropped(drops) => (Warning, Kind::DroppedMessages, drops.messages()),
             Problem::LostMessages { per_second } => (Warning, Kind::LostMessages, per_second),
             Problem::Stuck(group) if group.is_critical => (Critical, Kind::StuckGroup, group.lag),
             Problem::Stuck(group) => (Warning, Kind::StuckGroup, group.lag),
@@ -229,6 +233,7 @@ impl Finding<'_> {
         };
         match self.problem {
             Problem::Service(problem) => problem.cause(),
+            Problem::Dropped(drops) => drops_cause(drops),
             Problem::LostMessages { per_second } => {
                 format!(
                     "Subscribers miss {} per second, because they read too slowly.",
@@ -281,6 +286,13 @@ impl Finding<'_> {
     fn remedy(&self) -> &'static str {
         match self.problem {
             Problem::Service(problem) => problem.remedy(),
+            Problem::Dropped(drops) if drops.failed > drops.unread => {
+                "Fix the worker or its dependency. If jobs outlast their lease, raise leaseSeconds."
+            }
+            Problem::Dropped(_) => {
+                "Add consumers, make them faster, or raise the TTL. If only new messages matter, \
+                 set policy=dropOldest."
+            }
             Problem::LostMessages { .. } => {
                 "Make the slow subscribers faster, or publish less. A higher maxLength, maxBytes or TTL \
                  helps only with bursts."
@@ -323,6 +335,21 @@ impl Finding<'_> {
             }
         }
     }
+}
+
+fn drops_cause(drops: &DropSeries) -> String {
+    let group = match drops.group.as_deref() {
+        None | Some(QUEUE_MODE_GROUP) => "the default group".to_owned(),
+        Some(name) => format!("group {name}"),
+    };
+    let counts = [
+        (drops.unread, format!("that {group} had not consumed")),
+        (drops.failed, "at the retry limit".to_owned()),
+    ];
+    let counts = counts.iter().filter(|(messages, _)| *messages > 0);
+    let parts =
+        counts.map(|(messages, cause)| format!("{} {cause}", counted(*messages, "message")));
+    format!("The queue recently dropped {}.", Vec::from_iter(parts).join(", and "))
 }
 
 fn stuck_cause(subject: &str, group: &TroubledGroup) -> String {

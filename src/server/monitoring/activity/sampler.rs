@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::drops::DropSeries;
 use super::queue::{PassTime, QueueActivity, increase};
 use crate::Status;
 use crate::monitoring::backlog::{
@@ -135,19 +136,25 @@ impl Snapshot {
 enum Category {
     Suspect,
     Inbox,
+    /// It takes several samples to tell whether its drops are a problem.
+    Dropping,
     Ordinary,
 }
 
 impl Category {
     /// Returns `None` if there is nothing to remember about the queue.
     fn of(queue: &QueueActivity) -> Option<Category> {
-        if queue.traffic.rejected + queue.traffic.topic.lost > 0 || queue.unconsumed_since.is_some()
+        if queue.traffic.rejected + queue.traffic.topic.lost > 0
+            || queue.unconsumed_since.is_some()
+            || queue.reported_drops().is_some()
         {
             Some(Category::Suspect)
         } else if queue.traffic == QueueTraffic::default() {
             None
         } else if queue.is_inbox {
             Some(Category::Inbox)
+        } else if queue.has_drops() {
+            Some(Category::Dropping)
         } else {
             Some(Category::Ordinary)
         }
@@ -183,13 +190,13 @@ impl Pass<'_> {
         let opened = BTreeSet::from_iter(opened.map(|(.., name)| name.as_str()));
         let histories_max = self.histories_max.min(self.histories + TENANT_HISTORIES_MAX);
         let mut list = QueueList::default();
-        let mut counts = [0; 3];
+        let mut counts = [0; 4];
         for mut queue in queues {
             while earlier.next_if(|other| other.name < queue.name).is_some() {}
             let previous = earlier.next_if(|other| other.name == queue.name);
             // The traffic of a queue that may have been left out is of unknown age.
             let baseline = if was_truncated { queue.traffic } else { QueueTraffic::default() };
-            let increase = queue.follow(previous, baseline, &time);
+            let increase = queue.follow(previous, baseline, &time, self.snapshot.stall);
             let is_opened = opened.contains(&*queue.name);
             if is_opened && self.snapshot.viewed_since.is_some() {
                 queue.activate(queue.traffic, time.now);
@@ -203,6 +210,7 @@ impl Pass<'_> {
                 backlog: queue.backlog.unwrap_or_default(),
                 traffic: queue.traffic,
                 fill: queue.rejecting_fill,
+                recent_drops: queue.reported_drops().map_or(0, DropSeries::messages),
                 is_only_from_users: queue.is_only_from_users,
                 stuck_groups: durable.map(|it| it.stuck_groups(&queue.name)).unwrap_or_default(),
             };
@@ -292,8 +300,10 @@ fn series_name(queue: &QueueActivity) -> &str {
     let traffic = queue.traffic;
     let is_busy =
         traffic.messages() >= IMPLICIT_MESSAGES_MIN || traffic.rejected + traffic.topic.lost > 0;
-    let is_named =
-        queue.is_declared || backlog.depth >= IMPLICIT_MESSAGES_MIN || (is_busy && !queue.is_inbox);
+    let is_named = queue.is_declared
+        || queue.reported_drops().is_some()
+        || backlog.depth >= IMPLICIT_MESSAGES_MIN
+        || (is_busy && !queue.is_inbox);
     if is_named { &queue.name } else { OTHER_QUEUES }
 }
 

@@ -374,6 +374,7 @@ export type ErrorCode =
   | "overloaded"
   | "owner_moved"
   | "payload_too_large"
+  | "policy_conflict"
   | "policy_not_found"
   | "policy_quota_exceeded"
   | "pop_maintenance"

@@ -384,6 +384,7 @@ fn status_and_code_of(err: &RequestError) -> (u16, &'static str) {
         RequestError::Paused => (503, "ephemeral_disabled"),
         RequestError::PopsPaused => (503, "pop_maintenance"),
         RequestError::PolicyNotFound => (404, "policy_not_found"),
+        RequestError::PolicyConflict { .. } => (409, "policy_conflict"),
         RequestError::TooManyPolicies => (403, "policy_quota_exceeded"),
         RequestError::QueueNotFound { .. } => (404, "ephemeral_queue_not_found"),
     }

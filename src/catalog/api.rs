@@ -2,13 +2,14 @@
 //! options for all queues whose names match a pattern.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::ops::RangeInclusive;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::PolicyChange;
+use super::{PolicyChange, PolicyOutcome, Precondition};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::ttl::{GROUP_EXPIRES, QUEUE_EXPIRES, TTL};
 use queen_api::unknown::field_names;
@@ -26,14 +27,34 @@ pub enum PolicyRequest {
 }
 
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct PolicyBody<'a> {
     /// Accepted so that a policy can be written back as it was read.
     name: Option<String>,
     /// A regular expression for queue names.
     pattern: String,
     class: Option<PolicyClass>,
-    priority: Option<i32>,
+    #[serde(borrow)]
+    #[schemars(with = "Option<i32>")]
+    priority: Option<&'a RawValue>,
+    #[serde(borrow)]
+    #[schemars(with = "PolicyDefinition")]
+    definition: BTreeMap<String, &'a RawValue>,
+    /// The policy as it was read. The write fails with 409 `policy_conflict` if it has changed
+    /// since, and with 404 if it has been deleted.
+    #[serde(borrow)]
+    expected: Option<ExpectedPolicy<'a>>,
+    /// Fails with 409 `policy_conflict` instead of replacing a policy.
+    must_not_exist: Option<bool>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct ExpectedPolicy<'a> {
+    name: String,
+    pattern: String,
+    class: PolicyClass,
+    priority: i32,
     #[serde(borrow)]
     #[schemars(with = "PolicyDefinition")]
     definition: BTreeMap<String, &'a RawValue>,
@@ -77,15 +98,20 @@ pub fn put(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
     request.reject_query()?;
     let name = name_in_path(request)?;
     let body: PolicyBody<'_> = request.json()?;
+    let expected_name = body.expected.as_ref().map(|expected| &expected.name);
+    if expected_name.is_some_and(|sent| *sent != name) {
+        return Err(ApiError::bad_request("expected.name must equal the name in the path"));
+    }
     if body.name.is_some_and(|sent| sent != name) {
         return Err(ApiError::bad_request("name must equal the name in the path, or be omitted"));
     }
+    let priority = body.priority.map(|raw| read_integer("priority", raw, i32::MIN..=i32::MAX));
     let policy = QueuePolicy {
         name,
         pattern: NamePattern::new(&body.pattern)
             .map_err(|err| ApiError::bad_request(err.to_string()))?,
         class: body.class.unwrap_or_default(),
-        priority: body.priority.unwrap_or(0),
+        priority: priority.transpose()?.flatten().unwrap_or(0),
         definition: read_definition(&body.definition).map_err(|err| err.within("definition"))?,
     };
     if policy.class == PolicyClass::Ephemeral && !policy.definition.durable.is_empty() {
@@ -99,7 +125,28 @@ pub fn put(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
             "groupExpiresMs applies only to ephemeral queues; set class to ephemeral or all",
         ));
     }
-    Ok(PolicyRequest::Change(Box::new(PolicyChange::Put(policy))))
+    let precondition = read_precondition(body.expected, body.must_not_exist == Some(true))?;
+    Ok(PolicyRequest::Change(Box::new(PolicyChange::Put(policy, precondition))))
+}
+
+fn read_precondition(
+    expected: Option<ExpectedPolicy<'_>>,
+    must_not_exist: bool,
+) -> Result<Precondition, ApiError> {
+    let Some(ExpectedPolicy { name, pattern, class, priority, definition }) = expected else {
+        return Ok(if must_not_exist { Precondition::Absent } else { Precondition::Any });
+    };
+    if must_not_exist {
+        return Err(ApiError::bad_request("set either expected or mustNotExist, not both"));
+    }
+    Ok(Precondition::Equals(Box::new(QueuePolicy {
+        name,
+        pattern: NamePattern::uncompiled(&pattern),
+        class,
+        priority,
+        definition: read_definition(&definition)
+            .map_err(|err| err.within("expected.definition"))?,
+    })))
 }
 
 pub fn delete(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
@@ -145,23 +192,20 @@ fn read_definition(fields: &BTreeMap<String, &RawValue>) -> Result<PolicyDefinit
 }
 
 /// `null` leaves the option unset.
-fn read_integer(
+fn read_integer<T: TryFrom<i64> + PartialOrd + Display>(
     key: &str,
     raw: &RawValue,
-    range: RangeInclusive<u32>,
-) -> Result<Option<u32>, FieldError> {
-    let is_valid = |value: f64| {
-        value.fract() == 0.0
-            && (f64::from(*range.start())..=f64::from(*range.end())).contains(&value)
-    };
-    match serde_json::from_str::<Option<f64>>(raw.get()) {
-        Ok(value) if value.is_none_or(is_valid) => Ok(value.map(|value| value as u32)),
-        _ => {
-            let problem =
-                format!("must be a whole number from {} to {}", range.start(), range.end());
-            Err(FieldError::new("bad_request", key, problem))
-        }
+    range: RangeInclusive<T>,
+) -> Result<Option<T>, FieldError> {
+    if raw.get() == "null" {
+        return Ok(None);
     }
+    let whole = raw.get().parse::<f64>().ok().filter(|number| number.fract() == 0.0);
+    let value = whole.and_then(|number| T::try_from(number as i64).ok());
+    value.filter(|value| range.contains(value)).map(Some).ok_or_else(|| {
+        let problem = format!("must be a whole number from {} to {}", range.start(), range.end());
+        FieldError::new("bad_request", key, problem)
+    })
 }
 
 pub fn read_response(
@@ -178,11 +222,12 @@ pub fn read_response(
 
 pub fn change_response(
     change: &PolicyChange,
-    had_effect: bool,
+    outcome: PolicyOutcome,
 ) -> Result<JsonResponse, RequestError> {
+    let had_effect = outcome?;
     match change {
-        PolicyChange::Put(policy) if had_effect => Ok(JsonResponse::ok(&view(policy))),
-        PolicyChange::Put(_) => Err(RequestError::TooManyPolicies),
+        PolicyChange::Put(policy, _) if had_effect => Ok(JsonResponse::ok(&view(policy))),
+        PolicyChange::Put(..) => Err(RequestError::TooManyPolicies),
         PolicyChange::Delete { name } => {
             Ok(JsonResponse::ok(&DeletedPolicy { name, deleted: had_effect }))
         }

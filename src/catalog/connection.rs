@@ -6,7 +6,7 @@ use tokio_postgres::Statement;
 
 use super::changes::{Changes, ReadStatements, TenantRules};
 use super::store::{StoreItem, WriteStatements};
-use super::{GrantOp, GrantReply, PolicyChange};
+use super::{GrantOp, GrantReply, PolicyChange, PolicyOutcome};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{DbError, Session};
 use queen_types::limits::{SESSION_LOAD_STALL_MS, SESSION_STATEMENT_MS};
@@ -98,13 +98,12 @@ impl CatalogStore {
             .write(timeout, async |client, statements| statements.write.store(client, items).await)
     }
 
-    /// Returns whether the change had an effect.
     pub(crate) fn change_policy(
         &mut self,
         tenant: TenantId,
         change: &PolicyChange,
         timeout: Duration,
-    ) -> Result<bool, DbError> {
+    ) -> Result<PolicyOutcome, DbError> {
         self.0.write(timeout, async |client, _| change.store(tenant, client).await)
     }
 

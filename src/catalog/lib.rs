@@ -26,7 +26,7 @@ pub use self::changes::Changes;
 pub use self::connection::CatalogStore;
 pub use self::event_loop::{Catalog, CatalogConfig};
 pub use self::grant::{DeletedGrant, GrantOp, GrantPage, GrantReply, StoredGrant};
-pub use self::policy::{PolicyChange, PolicyRow};
+pub use self::policy::{PolicyChange, PolicyOutcome, PolicyRow, Precondition};
 pub use self::queue::{CatalogOp, CatalogRequest};
 pub use self::shards::Shards;
 pub use self::status::CatalogStatus;

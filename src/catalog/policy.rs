@@ -8,45 +8,94 @@ use super::store::LOCK;
 use queen_types::limits::POLICIES_MAX;
 use queen_types::{
     DurableDefaults, NamePattern, PatternError, Policies, PolicyClass, PolicyDefinition,
-    QueuePolicy, TenantId,
+    QueuePolicy, RequestError, TenantId,
 };
 
 #[derive(Clone, Debug)]
 pub enum PolicyChange {
     /// Creates or replaces a policy. Has no effect if the tenant has reached [`POLICIES_MAX`].
-    Put(QueuePolicy),
+    Put(QueuePolicy, Precondition),
     Delete {
         name: String,
     },
 }
 
+/// Whether a change had an effect, or the error of a [`Precondition`] that did not hold.
+pub type PolicyOutcome = Result<bool, RequestError>;
+
+/// What must be stored under a policy's name for a write to replace it.
+#[derive(Clone, Debug)]
+pub enum Precondition {
+    Any,
+    Absent,
+    Equals(Box<QueuePolicy>),
+}
+
+impl Precondition {
+    fn check(&self, stored: Option<&QueuePolicy>, new: &QueuePolicy) -> Result<(), RequestError> {
+        let conflict = |problem| Err(RequestError::PolicyConflict { problem });
+        match (self, stored) {
+            // The catalog and clients repeat a write whose outcome they do not know.
+            (_, Some(stored)) if stored == new => Ok(()),
+            (Precondition::Absent, Some(_)) => conflict("already exists"),
+            (Precondition::Equals(_), None) => Err(RequestError::PolicyNotFound),
+            (Precondition::Equals(expected), Some(stored)) if **expected != *stored => {
+                conflict("has changed since it was read")
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
 impl PolicyChange {
     /// Applies the change in memory. Returns the new policies, or `None` if it has no effect.
-    pub fn apply(&self, tenant: TenantId, policies: &Policies) -> Option<Policies> {
+    ///
+    /// # Errors
+    /// The precondition does not hold.
+    pub fn apply(
+        &self,
+        tenant: TenantId,
+        policies: &Policies,
+    ) -> Result<Option<Policies>, RequestError> {
+        let own = policies.of(tenant);
         let (name, added) = match self {
-            PolicyChange::Put(policy) => (&policy.name, Some(policy.clone())),
+            PolicyChange::Put(policy, precondition) => {
+                precondition.check(own.iter().find(|it| it.name == policy.name), policy)?;
+                (&policy.name, Some(policy.clone()))
+            }
             PolicyChange::Delete { name } => (name, None),
         };
-        let own = policies.of(tenant);
         let has_effect = own.iter().any(|policy| policy.name == *name)
             || (added.is_some() && own.len() < POLICIES_MAX);
-        has_effect.then(|| {
+        Ok(has_effect.then(|| {
             let others = own.iter().filter(|policy| policy.name != *name).cloned();
             let mut changed = policies.clone();
             changed.set(tenant, others.chain(added).collect());
             changed
-        })
+        }))
     }
 
-    /// Runs in the caller's transaction. Returns whether the change had an effect.
-    pub(super) async fn store(&self, tenant: TenantId, client: &Client) -> Result<bool, Error> {
+    /// Runs in the caller's transaction.
+    pub(super) async fn store(
+        &self,
+        tenant: TenantId,
+        client: &Client,
+    ) -> Result<PolicyOutcome, Error> {
         let tenant = tenant.as_uuid();
         client.batch_execute(LOCK).await?;
         let rows = match self {
             PolicyChange::Delete { name } => {
                 client.execute(include_str!("sql/delete_policy.sql"), &[&tenant, name]).await?
             }
-            PolicyChange::Put(policy) => {
+            PolicyChange::Put(policy, precondition) => {
+                // The policies in memory may lack a change that another broker has just made.
+                let sql = include_str!("sql/policy.sql");
+                let row = client.query_opt(sql, &[&tenant, &policy.name]).await?;
+                let stored = row.as_ref().map(PolicyRow::read).transpose()?;
+                let stored = stored.map(PolicyRow::into_uncompiled);
+                if let Err(err) = precondition.check(stored.as_ref(), policy) {
+                    return Ok(Err(err));
+                }
                 let ttl_ms = policy.definition.message_ttl_ms.map(u64::cast_signed);
                 let expires_ms = policy.definition.expires_ms.map(u64::cast_signed);
                 let durable = policy.definition.durable;
@@ -74,7 +123,7 @@ impl PolicyChange {
                     .await?
             }
         };
-        Ok(rows > 0)
+        Ok(Ok(rows > 0))
     }
 }
 
@@ -115,6 +164,17 @@ impl PolicyRow {
         })
     }
 
+    fn into_uncompiled(self) -> QueuePolicy {
+        let PolicyRow { name, pattern, class, priority, definition, .. } = self;
+        QueuePolicy {
+            name,
+            pattern: NamePattern::uncompiled(&pattern),
+            class,
+            priority,
+            definition,
+        }
+    }
+
     /// Compiles the pattern unless it is `committed` or in `current`. Logs and skips an invalid one.
     pub(super) fn compile(
         self,
@@ -122,7 +182,7 @@ impl PolicyRow {
         committed: Option<&NamePattern>,
     ) -> Option<(TenantId, QueuePolicy)> {
         let tenant = self.tenant;
-        let name = self.name;
+        let name = &self.name;
         let mut known = current.of(tenant).iter().map(|policy| &policy.pattern).chain(committed);
         let known = known.find(|known| known.as_str() == self.pattern).cloned();
         let pattern = match known.map_or_else(|| NamePattern::new(&self.pattern), Ok) {
@@ -139,13 +199,6 @@ impl PolicyRow {
                 return None;
             }
         };
-        let policy = QueuePolicy {
-            pattern,
-            name,
-            class: self.class,
-            priority: self.priority,
-            definition: self.definition,
-        };
-        Some((tenant, policy))
+        Some((tenant, QueuePolicy { pattern, ..self.into_uncompiled() }))
     }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::{GrantReply, PolicyChange};
+use super::{GrantReply, PolicyChange, PolicyOutcome};
 use queen_ephemeral::registry::QueueReservation;
 use queen_ephemeral::types::{Configure, Declaration, Grant, QueueRef, Tier};
 use queen_types::{PauseTarget, Policies, QueueName, RequestError, RequestId, TenantId};
@@ -63,7 +63,12 @@ pub trait Shards {
 
     fn reply_grants(&mut self, request_id: RequestId, reply: &GrantReply);
 
-    fn reply_policy(&mut self, request_id: RequestId, change: &PolicyChange, had_effect: bool);
+    fn reply_policy(
+        &mut self,
+        request_id: RequestId,
+        change: &PolicyChange,
+        outcome: PolicyOutcome,
+    );
 
     /// Applies a pause switch on this broker.
     fn set_enabled(&mut self, target: PauseTarget, enabled: bool);

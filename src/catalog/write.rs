@@ -197,13 +197,13 @@ impl<S: Shards> Catalog<S> {
         let started = Instant::now();
         let result = match &request.op {
             CatalogOp::Policy(change) => {
-                store.change_policy(request.tenant, change, WRITE_TIMEOUT).map(|had_effect| {
+                store.change_policy(request.tenant, change, WRITE_TIMEOUT).map(|outcome| {
                     let pattern = match &**change {
-                        PolicyChange::Put(policy) => Some(&policy.pattern),
+                        PolicyChange::Put(policy, _) => Some(&policy.pattern),
                         PolicyChange::Delete { .. } => None,
                     };
                     self.apply_commit(request.tenant, pattern);
-                    self.queue.shards.reply_policy(request.request_id, change, had_effect);
+                    self.queue.shards.reply_policy(request.request_id, change, outcome);
                 })
             }
             CatalogOp::Grants(op) => store.grants(op, WRITE_TIMEOUT).map(|reply| {

@@ -228,6 +228,8 @@ pub enum RequestError {
     NotLeader,
     #[error("the policy does not exist; GET /api/v1/policies lists those that do")]
     PolicyNotFound,
+    #[error("the policy {problem}, so nothing was saved; read it, and apply the change to that")]
+    PolicyConflict { problem: &'static str },
     #[error("the tenant has reached its limit of {POLICIES_MAX} policies; delete or combine some")]
     TooManyPolicies,
     /// Returned by the ephemeral depth route, and by a configure with `mustExist`.

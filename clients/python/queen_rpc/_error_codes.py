@@ -58,6 +58,7 @@ ErrorCode = Literal[
     "overloaded",
     "owner_moved",
     "payload_too_large",
+    "policy_conflict",
     "policy_not_found",
     "policy_quota_exceeded",
     "pop_maintenance",

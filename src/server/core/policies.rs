@@ -38,16 +38,17 @@ impl ShardCore {
                 // Fails if this tenant is new and would exceed the limit on tenants. The reference
                 // keeps it registered until it has the policy.
                 let _registered = self.registry.tenant(tenant)?;
-                let mut had_effect = false;
+                let mut outcome = Ok(false);
                 self.registry.update_rules(|rules| {
                     let changed = change.apply(tenant, &rules.policies);
-                    had_effect = changed.is_some();
+                    outcome = changed.as_ref().map(Option::is_some).map_err(Clone::clone);
+                    let changed = changed.ok().flatten();
                     let policies = changed.map_or_else(|| Arc::clone(&rules.policies), Arc::new);
                     OptionRules { policies, ..rules.clone() }
                 });
                 self.run(|shard, effects| shard.rematch(now, tenant, effects));
                 self.retry_missed(now);
-                change_response(&change, had_effect).map(ready)
+                change_response(&change, outcome).map(ready)
             }
         }
     }

@@ -19,7 +19,9 @@ use crate::notifiers::CoreNotifiers;
 use queen_affinity::spawn_pinned;
 use queen_api::JsonResponse;
 use queen_catalog::api::change_response;
-use queen_catalog::{Catalog, CatalogConfig, CatalogRequest, GrantReply, PolicyChange, Shards};
+use queen_catalog::{
+    Catalog, CatalogConfig, CatalogRequest, GrantReply, PolicyChange, PolicyOutcome, Shards,
+};
 use queen_channel::MeshEndpoint;
 use queen_durable::engine::{
     Engine, EngineChannels, EngineConfig, EngineRequest, KeyGuard, StartupEvent,
@@ -327,9 +329,14 @@ impl Shards for ShardCores {
         self.sender.reply(request_id, JsonResponse::ok(reply).into());
     }
 
-    fn reply_policy(&mut self, request_id: RequestId, change: &PolicyChange, had_effect: bool) {
-        let reply = change_response(change, had_effect)
-            .map_or_else(WorkerReply::Rejected, WorkerReply::Json);
+    fn reply_policy(
+        &mut self,
+        request_id: RequestId,
+        change: &PolicyChange,
+        outcome: PolicyOutcome,
+    ) {
+        let reply =
+            change_response(change, outcome).map_or_else(WorkerReply::Rejected, WorkerReply::Json);
         self.sender.reply(request_id, reply);
     }
 

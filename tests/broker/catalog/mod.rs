@@ -18,5 +18,6 @@ mod outage;
 mod overload;
 mod pause;
 mod persistence;
+mod policies;
 mod sync;
 pub(crate) mod traffic;

@@ -240,6 +240,9 @@ fn invalid_policies_are_rejected() {
         policy[key] = value;
         broker.put_policy("p", &policy).assert_error(400, code);
     }
+    let policy = json!({"pattern": "", "priority": 99_999_999_999_u64, "definition": {}});
+    let error = &broker.put_policy("p", &policy).expect(400)["error"];
+    assert_eq!(error, "priority must be a whole number from -2147483648 to 2147483647");
     assert_eq!(broker.client().get("/api/v1/policies").expect(200), json!({"policies": []}));
     broker.put_policy("p", &valid).expect(200);
 }

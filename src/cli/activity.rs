@@ -65,7 +65,8 @@ fn read(client: &Client, path: &str) -> CliResult<Value> {
     let deadline = Instant::now() + FIRST_SNAPSHOT_TIMEOUT;
     loop {
         let response: Value = client.get(path)?;
-        if !response["sampledAt"].is_null() || Instant::now() >= deadline {
+        let is_loading = response["sampledAt"].is_null() && response["durableUnavailable"] != true;
+        if !is_loading || Instant::now() >= deadline {
             return Ok(response);
         }
         #[expect(clippy::disallowed_methods, reason = "polls for the first snapshot")]

@@ -140,7 +140,9 @@ impl Listing {
     pub(super) fn omitted(&self, shown: usize) -> Vec<String> {
         let (response, noun) = (&self.response, self.layout.noun);
         let mut lines = Vec::new();
-        if response["sampledAt"].is_null() {
+        if response["durableUnavailable"] == true {
+            lines.push("Durable queues are missing, because they cannot be read now.".to_owned());
+        } else if response["sampledAt"].is_null() {
             lines.push(format!("Statistics are still loading, so {noun}s may be missing."));
         }
         let inboxes = &response["inboxes"];

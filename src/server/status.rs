@@ -9,7 +9,7 @@ use queen_catalog::CatalogStatus;
 use queen_durable::meter::Traffic;
 use queen_durable::status::EngineStatus;
 use queen_postgres::ConnectionHealth;
-use queen_types::LogGroups;
+use queen_types::{LogGroup, LogGroups};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Database {
@@ -102,6 +102,10 @@ impl Status {
 
     pub(crate) fn log_groups(&self) -> LogGroups {
         LogGroups(self.engines.len())
+    }
+
+    pub(crate) fn led_log_groups(&self) -> Vec<LogGroup> {
+        self.log_groups().all().filter(|&group| self.engines[group].term().is_some()).collect()
     }
 
     /// The connection health of the first engine that has an error, or else of the first engine.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::demand::QueueId;
 use super::{Monitor, Sources};
-use crate::Status;
+use crate::status::Database;
 use queen_durable::query::QueryResult;
 use queen_durable::stats::sampler::{
     Backlog, DatabaseSampler, Omitted, StuckGroups, TenantSample, TroubledGroup,
@@ -32,7 +32,7 @@ pub(super) struct Sample {
     pub(super) ephemeral: Option<TopQueues>,
     /// Covers only the log groups (sets of tenants) that this broker leads, as does the timer lag.
     pub(super) durable: Option<TopQueues>,
-    /// The durable queues without current figures, or 1 if none could be read.
+    /// The durable queues without current figures, and 1 more if some could not even be listed.
     pub(super) missing: u64,
     pub(super) storage: Arc<StorageSample>,
 }
@@ -41,6 +41,8 @@ pub(super) struct Sample {
 #[derive(Debug, Default)]
 pub(super) struct StorageSample {
     pub(super) time_us: i64,
+    /// The log groups that this broker led when the pass began. It knows nothing of the others.
+    pub(super) log_groups: Vec<LogGroup>,
     pub(super) tenants: Option<HashMap<TenantId, DurableTenant>>,
     pub(super) timer_lag: Option<Duration>,
     pub(super) oldest_transaction: Option<Duration>,
@@ -61,9 +63,13 @@ pub(super) struct DurableTenant {
 }
 
 impl StorageSample {
-    /// See [`Sample::missing`].
+    pub(super) fn covers(&self, log_group: LogGroup) -> bool {
+        self.tenants.is_some() && self.log_groups.contains(&log_group)
+    }
+
+    /// The number of listed queues without current figures.
     pub(super) fn missing(&self) -> u64 {
-        let Some(tenants) = &self.tenants else { return 1 };
+        let Some(tenants) = &self.tenants else { return 0 };
         let queues = tenants.values().flat_map(|tenant| &tenant.queues);
         let omitted: u64 = tenants.values().map(|tenant| tenant.omitted.missing).sum();
         omitted + queues.filter(|(_, backlog)| backlog.is_missing).count() as u64
@@ -215,7 +221,11 @@ pub(super) fn run(monitor: &Monitor, sources: &Sources) {
             monitor.storage.store(None);
             continue;
         }
-        let mut sample = StorageSample { time_us: unix_now_us(), ..StorageSample::default() };
+        let mut sample = StorageSample {
+            time_us: unix_now_us(),
+            log_groups: sources.status.led_log_groups(),
+            ..StorageSample::default()
+        };
         if let Some(queries) = &sources.queries {
             let database = database.get_or_insert_with(|| DatabaseSampler::new(queries.config()));
             // This also connects, which must not lengthen the pause.
@@ -226,11 +236,14 @@ pub(super) fn run(monitor: &Monitor, sources: &Sources) {
         let opened = monitor.demand.opened();
         let started = Instant::now();
         if let Some(database) = database.as_mut().filter(|_| sample.oldest_transaction.is_some())
-            && let Err(error) = sample_durable(database, &sources.status, &opened, &mut sample)
+            && let Err(error) = sample_durable(database, &opened, &mut sample)
         {
             tracing::warn!("cannot sample the queue metrics: {error}");
         }
-        pause = started.elapsed() * monitor.demand.pause_factor();
+        // Waiting for a database that hangs is no load, and must not delay the next sample.
+        let is_outage = sources.status.get().database == Database::Unavailable;
+        let load = if is_outage { Duration::ZERO } else { started.elapsed() };
+        pause = load * monitor.demand.pause_factor();
         if monitor.storage.swap(Some(Arc::new(sample))).is_none() {
             monitor.demand.activity_wakeup.wake();
         }
@@ -245,20 +258,17 @@ pub(super) fn run_large_queues(_: &Monitor, sources: &Sources) {
 
 fn sample_durable(
     database: &mut DatabaseSampler,
-    status: &Status,
     opened: &[QueueId],
     sample: &mut StorageSample,
 ) -> QueryResult<()> {
     sample.database_bytes = database.size_bytes().ok();
     let mut tenants = HashMap::<TenantId, DurableTenant>::new();
-    let is_led = |&group: &LogGroup| status.engines[group].term().is_some();
-    let log_groups = Vec::from_iter(status.log_groups().all().filter(is_led));
     let opened = opened.iter().filter(|(_, class, _)| *class == QueueClass::Durable);
     let opened = Vec::from_iter(opened.map(|(tenant, _, name)| (*tenant, name.as_str())));
-    database.visit_tenants(&log_groups, &opened, |tenant, durable| {
+    database.visit_tenants(&sample.log_groups, &opened, |tenant, durable| {
         tenants.insert(tenant, durable.into());
     })?;
-    for log_group in log_groups {
+    for &log_group in &sample.log_groups {
         sample.timer_lag = sample.timer_lag.max(Some(database.timer_lag(log_group)?));
         database.visit_late_timers(log_group, |tenant, queue, delay| {
             tenants.entry(tenant).or_default().late_timers.push((queue.to_owned(), delay));

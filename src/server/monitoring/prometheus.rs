@@ -53,8 +53,7 @@ fn render(broker: &BrokerState, naming: QueueLabels) -> LocalResponse {
     out.gauge("queen_degraded", "1 while the broker is degraded")
         .value(u64::from(broker.monitor.is_degraded.load(Ordering::Relaxed)));
     durable(&mut out, &broker.status);
-    out.gauge("queen_departed_spooled", "Messages in the spools of former members")
-        .value(broker.cluster.departed().iter().map(|former| former.buffered).sum::<u64>());
+    departed(&mut out, broker);
     let family =
         out.gauge("queen_peer_unreachable", "1 for each broker that this one cannot reach");
     let links = broker.cluster.broken_links();
@@ -117,6 +116,14 @@ fn requests(out: &mut Exposition, broker: &BrokerState) {
         if durations.count() > 0 {
             family.series(&[("method", &method), ("route", &route)], durations);
         }
+    }
+}
+
+fn departed(out: &mut Exposition, broker: &BrokerState) {
+    let family = out.gauge("queen_departed_spooled", "Messages in the spools of former members");
+    // A broker that has never reached its database knows no other members.
+    if broker.status.catalog.is_loaded() || broker.status.get().database != Database::Unavailable {
+        family.value(broker.cluster.departed().iter().map(|former| former.buffered).sum::<u64>());
     }
 }
 

@@ -55,6 +55,9 @@ fn declarations_load_after_restart_during_outage() {
     let queue = broker.queue_named(&name);
     assert_eq!(queue.row(), None);
     assert_serves(&queue);
+    let get = |path| broker.plain_client().get(path);
+    get("/api/v1/activity/queues?class=durable").assert_error(503, "durable_unavailable");
+    assert!(!get("/metrics/prometheus").text().contains("\nqueen_departed_spooled 0"));
     database.server().restart();
     wait_for_option(&queue, "maxLength", 7);
     wait_until_connected(&broker);

@@ -106,6 +106,8 @@ pub(super) struct Part {
     sampled_at: Option<Timestamp>,
     items: Vec<(Rank, Item)>,
     omitted: BTreeMap<Kind, u64>,
+    #[serde(default)]
+    lacks_durable: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -142,10 +144,6 @@ pub(super) fn part(
     per_kind: usize,
     mut broker_items: Vec<Item>,
 ) -> Part {
-    let is_degraded = broker_items.iter().any(|item| item.kind == Kind::Degraded);
-    if snapshot.has_storage_failed() && !is_degraded {
-        broker_items.push(rules::sampling_failed());
-    }
     if snapshot.omitted(part.tenant).may_hide_problems() {
         broker_items.push(rules::statistics_capped());
     }
@@ -158,12 +156,16 @@ pub(super) fn part(
     truncate(&mut findings, per_kind, &mut omitted);
     let queue_items = findings.into_iter().map(|(rank, finding)| (rank, finding.item()));
     let items = broker_items.into_iter().map(Item::ranked).chain(queue_items).collect();
-    Part { sampled_at: snapshot.sampled_at(true), items, omitted }
+    let lacks_durable = part.lacks_durable(snapshot);
+    Part { sampled_at: part.sampled_at(snapshot), items, omitted, lacks_durable }
 }
 
 pub(super) fn merge(per_kind: usize, parts: Vec<Part>, unreachable: &[String]) -> AttentionList {
     let sampled_at = earliest(parts.iter().map(|part| part.sampled_at));
     let mut items = Vec::from_iter(unreachable.iter().map(|id| rules::unreachable(id).ranked()));
+    if parts.iter().all(|part| part.lacks_durable) {
+        items.push(rules::sampling_failed().ranked());
+    }
     let mut omitted = BTreeMap::<Kind, u64>::new();
     for part in parts {
         items.extend(part.items);

@@ -12,7 +12,7 @@ use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, Request};
 use queen_metrics::lock;
-use queen_types::QueueClass;
+use queen_types::{QueueClass, RequestError};
 
 #[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -127,6 +127,9 @@ pub(super) struct ActivityList {
     /// backlogs are missing. With a filter or a scope, they are also missing in `total`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     capped: bool,
+    /// No broker can read the durable queues now, so they are missing and `sampledAt` is null.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    durable_unavailable: bool,
     /// The brokers whose queues are missing.
     unreachable: Vec<String>,
     inboxes: InboxSummary,
@@ -295,9 +298,9 @@ pub(super) fn part(
         let values = QueueValues::new(key.class, queue, time);
         queues.push(ActivityRow { queue: key.name.to_owned(), values, history });
     }
-    let sampled_at = snapshot.sampled_at(part.request.includes_durable());
     ActivityList {
-        sampled_at,
+        sampled_at: part.sampled_at(snapshot),
+        durable_unavailable: part.lacks_durable(snapshot),
         total,
         capped: omitted > 0,
         unreachable: Vec::new(),
@@ -310,9 +313,22 @@ pub(super) fn merge(
     selection: &Selection,
     parts: Vec<ActivityList>,
     unreachable: Vec<String>,
-) -> ActivityList {
+) -> Result<ActivityList, ApiError> {
+    let durable_unavailable = selection.class != Some(QueueClass::Ephemeral)
+        && parts.iter().all(|part| part.durable_unavailable);
+    if durable_unavailable && selection.class == Some(QueueClass::Durable) {
+        let reason = "the durable queues cannot be read, because PostgreSQL or their leader is \
+                      unavailable; retry, or see GET /health";
+        let reason = reason.to_owned();
+        return Err(RequestError::DurableUnavailable { reason, outcome_unknown: false }.into());
+    }
     let sampled_at = earliest(parts.iter().map(|part| part.sampled_at));
-    let mut list = ActivityList { sampled_at, unreachable, ..ActivityList::default() };
+    let mut list = ActivityList {
+        sampled_at: sampled_at.filter(|_| !durable_unavailable),
+        durable_unavailable,
+        unreachable,
+        ..ActivityList::default()
+    };
     for part in parts {
         list.total += part.total;
         list.capped |= part.capped;
@@ -323,7 +339,7 @@ pub(super) fn merge(
         let left = selection.key(&left.queue, &left.values);
         left.compare(&selection.key(&right.queue, &right.values))
     });
-    list
+    Ok(list)
 }
 
 const BOUNDS: &str = "Each broker searches a snapshot of the tenant's queues on an offload thread, and \
@@ -331,7 +347,8 @@ const BOUNDS: &str = "Each broker searches a snapshot of the tenant's queues on 
 
 pub(crate) const DOC: Doc = Doc::new(Tag::System, "List queues by activity")
     .note(
-        "Services and topics are left out, unless their queue also has pushed messages or groups.",
+        "Services and topics are left out, unless their queue also has pushed messages or groups. \
+         With `class=durable`, responds with 503 if no broker can read the durable queues.",
     )
     .query::<Selection>()
     .returns::<ActivityList>()

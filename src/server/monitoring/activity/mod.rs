@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 
+use self::sampler::DurableSample;
 use crate::monitoring::{BrokerState, BrokerView, health};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
@@ -65,11 +66,18 @@ impl ActivityRequest {
     }
 
     /// Combines the HTTP `responses` of `brokers` into the client's response.
-    pub(crate) fn merge(&self, brokers: &[String], responses: &[EncodedResponse]) -> JsonResponse {
-        match &self.report {
+    pub(crate) fn merge(
+        &self,
+        brokers: &[String],
+        responses: &[EncodedResponse],
+    ) -> EncodedResponse {
+        let response = match &self.report {
             Report::Queues(selection) => {
                 let (parts, unreachable) = parse_parts(brokers, responses);
-                JsonResponse::ok(&listing::merge(selection, parts, unreachable))
+                match listing::merge(selection, parts, unreachable) {
+                    Ok(list) => JsonResponse::ok(&list),
+                    Err(err) => return EncodedResponse::new(0, |style, out| err.write(style, out)),
+                }
             }
             Report::Services(selection) => {
                 let (parts, unreachable) = parse_parts(brokers, responses);
@@ -79,7 +87,8 @@ impl ActivityRequest {
                 let (parts, unreachable) = parse_parts(brokers, responses);
                 JsonResponse::ok(&attention::merge(*per_kind, parts, &unreachable))
             }
-        }
+        };
+        response.encode()
     }
 }
 
@@ -142,8 +151,28 @@ impl ActivityPart {
     pub(crate) fn should_wait(&self) -> bool {
         let snapshot = self.broker.monitor.activity.load();
         !matches!(self.request.report, Report::Services(_))
-            && snapshot.sampled_at(self.request.includes_durable()).is_none()
+            && self.sampled_at(&snapshot).is_none()
             && !snapshot.is_storage_overdue()
+    }
+
+    fn durable_sample(&self, snapshot: &Snapshot) -> Option<DurableSample> {
+        let sample = || snapshot.durable_sample(self.tenant, &self.broker.status);
+        self.request.includes_durable().then(sample)
+    }
+
+    /// The time of the oldest values of this part, or `None` if some have yet to be sampled.
+    fn sampled_at(&self, snapshot: &Snapshot) -> Option<Timestamp> {
+        let ephemeral = snapshot.sampled_at()?;
+        match self.durable_sample(snapshot) {
+            Some(DurableSample::TakenAt(time)) => Some(time),
+            Some(DurableSample::Loading) => None,
+            Some(DurableSample::Unavailable) | None => Some(ephemeral),
+        }
+    }
+
+    /// Whether the request needs durable queues, and this broker cannot supply them.
+    fn lacks_durable(&self, snapshot: &Snapshot) -> bool {
+        self.durable_sample(snapshot) == Some(DurableSample::Unavailable)
     }
 
     pub(crate) fn queue_count(&self) -> usize {

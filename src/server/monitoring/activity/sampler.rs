@@ -17,11 +17,12 @@ use crate::monitoring::backlog::{
 };
 use crate::monitoring::demand::QueueId;
 use crate::monitoring::{Monitor, Sources};
+use crate::status::Database;
 use queen_api::timestamp::Timestamp;
 use queen_durable::stats::sampler::Omitted;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::{QueueTraffic, unix_now_us};
-use queen_types::{QueueClass, TenantId};
+use queen_types::{LogGroup, QueueClass, TenantId};
 
 /// The least time between two points of a history, and the interval while nobody watches.
 const STEP: Duration = Duration::from_secs(5);
@@ -56,8 +57,9 @@ pub(crate) struct Snapshot {
     /// `None` if the activity was not viewed, in which case `lists` is incomplete.
     viewed_since: Option<Instant>,
     lists: HashMap<(TenantId, QueueClass), QueueList>,
-    is_leader: bool,
-    /// `None` unless `is_leader`.
+    /// The log groups that this broker led.
+    log_groups: Vec<LogGroup>,
+    /// `None` if it led none.
     storage: Option<Arc<StorageSample>>,
 }
 
@@ -70,28 +72,46 @@ impl Default for Snapshot {
             step_started: now,
             viewed_since: None,
             lists: HashMap::new(),
-            is_leader: false,
+            log_groups: Vec::new(),
             storage: None,
         }
     }
 }
 
+/// What a broker knows of the durable queues of a tenant.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DurableSample {
+    /// The broker is not their leader, or could not read them.
+    Unavailable,
+    Loading,
+    TakenAt(Timestamp),
+}
+
 impl Snapshot {
-    /// The time of the oldest values, or `None` if some have yet to be sampled.
-    pub(super) fn sampled_at(&self, includes_durable: bool) -> Option<Timestamp> {
-        self.viewed_since?;
-        if includes_durable && self.is_leader {
-            return Some(Timestamp(self.storage.as_ref()?.time_us));
+    /// The time of the ephemeral queues, or `None` if some have yet to be sampled.
+    pub(super) fn sampled_at(&self) -> Option<Timestamp> {
+        self.viewed_since.map(|_| Timestamp(self.time.unix_us))
+    }
+
+    pub(super) fn durable_sample(&self, tenant: TenantId, status: &Status) -> DurableSample {
+        let log_group = status.log_groups().of(tenant);
+        let storage = self.storage.as_ref().filter(|storage| {
+            self.log_groups.contains(&log_group) && storage.log_groups.contains(&log_group)
+        });
+        match storage {
+            Some(storage) if storage.tenants.is_none() => DurableSample::Unavailable,
+            Some(storage) => DurableSample::TakenAt(Timestamp(storage.time_us)),
+            None if status.engines[log_group].term().is_some() => DurableSample::Loading,
+            // Without a database, there really are no durable queues.
+            None if status.get().database == Database::Off => {
+                DurableSample::TakenAt(Timestamp(self.time.unix_us))
+            }
+            None => DurableSample::Unavailable,
         }
-        Some(Timestamp(self.time.unix_us))
     }
 
     pub(super) fn is_storage_overdue(&self) -> bool {
         self.viewed_since.is_some_and(|since| since.elapsed() > STORAGE_TIMEOUT)
-    }
-
-    pub(super) fn has_storage_failed(&self) -> bool {
-        self.storage.as_ref().is_some_and(|storage| storage.tenants.is_none())
     }
 
     pub(super) fn queues(&self, tenant: TenantId, class: QueueClass) -> &[QueueActivity] {
@@ -119,15 +139,15 @@ impl Snapshot {
         let step = now - self.step_started;
         let ended_step = (step >= STEP).then_some(step);
         let rate_period = ended_step.unwrap_or(self.time.rate_period + (now - self.time.now));
-        let is_leader = sources.status.engines.iter().any(|engine| engine.term().is_some());
+        let log_groups = sources.status.led_log_groups();
         Snapshot {
             time: PassTime { now, unix_us: unix_now_us(), ended_step, rate_period },
             stall: sources.stall,
             step_started: ended_step.map_or(self.step_started, |_| now),
             viewed_since: monitor.demand.is_viewed().then(|| self.viewed_since.unwrap_or(now)),
             lists: HashMap::new(),
-            is_leader,
-            storage: storage.filter(|_| is_leader),
+            storage: storage.filter(|_| !log_groups.is_empty()),
+            log_groups,
         }
     }
 }
@@ -261,7 +281,7 @@ impl Pass<'_> {
             tenants.entry(tenant).or_default();
         }
         for (tenant, mut traffic) in tenants {
-            if status.engines[status.log_groups().of(tenant)].term().is_none() {
+            if !self.snapshot.log_groups.contains(&status.log_groups().of(tenant)) {
                 continue;
             }
             let durable = stored.and_then(|stored| stored.get(&tenant));
@@ -307,12 +327,21 @@ fn series_name(queue: &QueueActivity) -> &str {
     if is_named { &queue.name } else { OTHER_QUEUES }
 }
 
-fn prometheus_sample(storage: Arc<StorageSample>, series: &[TopQueues; 2], missing: u64) -> Sample {
+/// Durable queues get series only if some were read, because zeros would resolve their alerts.
+fn prometheus_sample(
+    storage: Arc<StorageSample>,
+    series: &[TopQueues; 2],
+    log_groups: &[LogGroup],
+    status: &Status,
+) -> Sample {
     let [durable, ephemeral] = series.clone();
+    let covered = log_groups.iter().filter(|&&group| storage.covers(group)).count();
+    let is_incomplete =
+        covered < log_groups.len() || status.get().database == Database::Unavailable;
     Sample {
         ephemeral: Some(ephemeral),
-        durable: storage.tenants.is_some().then_some(durable),
-        missing,
+        durable: (covered > 0).then_some(durable),
+        missing: u64::from(is_incomplete) + if covered > 0 { storage.missing() } else { 0 },
         storage,
     }
 }
@@ -335,13 +364,18 @@ pub(crate) fn run(monitor: &Monitor, sources: &Sources) {
         let started = pass.snapshot.time.now;
         pass.add_durable(&sources.status);
         pass.add_ephemeral(&sources.registry);
-        let missing = pass.snapshot.storage.as_deref().map_or(0, StorageSample::missing);
+        let log_groups = pass.snapshot.log_groups.clone();
         monitor.activity.store(Arc::new(pass.snapshot));
         drop(previous);
         let mut pause = started.elapsed() * monitor.demand.pause_factor();
         let mut sample = Sample::default();
         if monitor.demand.is_scraped_or_viewed() {
-            sample = prometheus_sample(storage.unwrap_or_default(), &series, missing);
+            sample = prometheus_sample(
+                storage.unwrap_or_default(),
+                &series,
+                &log_groups,
+                &sources.status,
+            );
         } else {
             pause = pause.max(STEP.min(sources.stall));
         }

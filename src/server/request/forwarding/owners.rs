@@ -229,7 +229,7 @@ impl Merge {
         match self {
             Merge::Listing { limit } => parts::merge_listings(responses, *limit),
             Merge::Activity(request, brokers) => {
-                overloaded().unwrap_or_else(|| request.merge(brokers, responses).encode())
+                overloaded().unwrap_or_else(|| request.merge(brokers, responses))
             }
             Merge::Connections(request, brokers) => {
                 overloaded().unwrap_or_else(|| request.merge(brokers, responses))

@@ -2,7 +2,8 @@
 
 use serde_json::json;
 
-use crate::support::{BrokerBuilder, Database, Server, eventually};
+use crate::durable::fixture::WAIT_TIMEOUT;
+use crate::support::{BrokerBuilder, Database, Server, eventually, eventually_within};
 
 #[test]
 fn reads_recover_after_outage() {
@@ -22,6 +23,61 @@ fn reads_recover_after_outage() {
     database.server().restart();
     eventually("reads succeed again", || get("resources/queues").status == 200);
     eventually("the broker reconnects", || get("status/buffers").expect(200)["dbHealthy"] == true);
+}
+
+/// Runs `interrupt` while the queues are being watched.
+fn check_unknown_queues_are_not_zero(interrupt: fn(&Server), restore: fn(&Server)) {
+    let database = Server::start().database();
+    let plan = BrokerBuilder::any().set("QUEEN_DURABLE", "on");
+    let broker = plan.set("DATABASE_URL", database.url()).start();
+    let get = |path: &str| broker.plain_client().get(&format!("/api/v1/{path}"));
+    let push = json!({"items": [{"queue": "q", "payload": 1}]});
+    eventually("a push is stored", || {
+        broker.plain_client().post("/api/v1/push", &push).status == 201
+    });
+    let lag = r#"queen_queue_lag{class="durable""#;
+    let is_complete = || {
+        let response = get("activity/queues?class=durable");
+        let metrics = get("system/metrics").text();
+        response.status == 200
+            && response.expect(200)["total"] == 1
+            && metrics.contains(&format!("{lag},queue=\"q\"}} 1\n"))
+            && metrics.contains("queen_queue_samples_missing 0\n")
+    };
+    eventually("the queue is sampled", is_complete);
+
+    interrupt(database.server());
+    eventually_within(WAIT_TIMEOUT, "the listing fails", || {
+        let response = get("activity/queues?class=durable");
+        if response.status != 503 {
+            let list = response.expect(200);
+            assert!(list["total"] == 1 || list["sampledAt"].is_null(), "{list}");
+        }
+        response.status == 503
+    });
+    eventually("the responses say that durable queues are missing", || {
+        let list = get("activity/queues").expect(200);
+        let metrics = get("system/metrics").text();
+        list["durableUnavailable"] == true
+            && list["sampledAt"].is_null()
+            && get("activity/attention").text().contains("durable queues could not be read")
+            && metrics.contains("queen_queue_samples_missing 1\n")
+            && !metrics.contains(lag)
+    });
+    assert!(get("activity/queues?class=ephemeral").expect(200)["sampledAt"].is_string());
+    restore(database.server());
+    eventually_within(WAIT_TIMEOUT, "the queue is sampled again", is_complete);
+}
+
+#[test]
+fn queues_are_unknown_while_the_database_is_down() {
+    check_unknown_queues_are_not_zero(Server::stop, Server::restart);
+}
+
+#[test]
+#[ignore = "slow"]
+fn queues_are_unknown_while_the_database_hangs() {
+    check_unknown_queues_are_not_zero(Server::hang, Server::resume);
 }
 
 #[test]
@@ -56,4 +112,6 @@ fn reads_are_unavailable_without_database() {
     response.assert_error(503, "durable_unavailable");
     let buffers = broker.plain_client().get("/api/v1/status/buffers").expect(200);
     assert_eq!(buffers["worker"], "off");
+    let list = broker.plain_client().get("/api/v1/activity/queues?class=durable").expect(200);
+    assert_eq!(list["total"], 0);
 }

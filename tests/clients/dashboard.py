@@ -3,11 +3,13 @@
 Usage: dashboard.py URL QUEEN_BINARY SCREENSHOT_DIR
 """
 
+import base64
 import json
 import os
 import pathlib
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -16,9 +18,11 @@ from urllib.parse import quote
 from urllib.request import Request, urlopen
 
 from dashboard_charts import check_time_axis
+from dashboard_checks import fill
 from dashboard_dialogs import DialogChecks
 from dashboard_forms import FormChecks
 from dashboard_groups import GroupChecks
+from dashboard_losses import LossChecks
 from dashboard_payloads import PayloadChecks
 from dashboard_scenario import CLIENTS, SERVICE_WORKERS, WORKER_ERROR, Client, scenario
 from dashboard_services import HANDLER_ERROR, PROBLEMS, SLOW_HOST, services
@@ -63,8 +67,7 @@ def visit(location, text):
 
 def act(label, **fields):
     page.get_by_role("button", name=label, exact=True).first.click()
-    for name, value in fields.items():
-        page.locator(f"dialog [name={name}]").fill(value)
+    fill(page.locator("dialog"), fields)
     page.locator("dialog [type=submit]").click()
     expect(page.locator("dialog")).to_have_count(0)
 
@@ -205,10 +208,12 @@ def check_paging():
 def check_keys_and_timers():
     api("kv/carts/ada", {"value": MARKUP, "ttlSeconds": 3600}, "PUT")
     timer = {"op": "schedule", "queue": "orders", "timerKey": "reminder", "delayMs": 3_600_000}
-    api("timers", [{**timer, "txn": "t", "payload": ""}])
+    api("timers", [{**timer, "txn": "t", "payload": base64.b64encode('{"to":"Zoë"}'.encode()).decode()}])
     visit("kv", "carts")
     visit("kv/carts", MARKUP)
     visit("durable/orders/Timers", "reminder")
+    page.get_by_role("button", name="Show").click()
+    see('{"to":"Zoë"}')
     act("Cancel timer")
     see("No pending timers")
 
@@ -227,6 +232,8 @@ def check_problems_are_on_the_first_screen():
         expect(problem(label)).to_be_in_viewport(ratio=1)
     expect(page.get_by_role("listitem").first).to_contain_text("billing")
     expect(problem("Dead letters")).to_contain_text("140")
+    expect(problem("Stuck group").locator("code").first).to_have_text("queen group show")
+    expect(page.get_by_label("Needs attention")).not_to_contain_text("`")
     expect(page.locator("h2").first).to_have_text("Needs attention")
     expect(page.locator("tbody").first).to_contain_text("pricing")
     page.screenshot(path=f"{SCREENSHOT_DIR}/overview-problems.png")
@@ -432,14 +439,57 @@ def check_overview():
     api("system/maintenance/pop", {"enabled": False})
     held = []
     page.route("**/health", lambda route: held.append(route))
-    see("not responding")
+    expect(page.locator(".banner")).to_contain_text("not responding")
+    expect(page.locator("main")).not_to_contain_text("healthy")
     page.screenshot(path=f"{SCREENSHOT_DIR}/overview-hung.png")
     page.unroute("**/health")
     expect(page.locator("main")).to_contain_text("healthy", timeout=30_000)
 
 
-def check_first_call():
-    """The empty overview of a broker without authentication shows commands that work."""
+def check_unknown_queues():
+    def without_durable(route):
+        route.fulfill(json=route.fetch().json() | {"durableUnavailable": True, "sampledAt": None, "queues": []})
+
+    page.route("**/activity/queues?limit=5", without_durable)
+    visit("", "Durable queues are missing")
+    expect(page.locator("main")).not_to_contain_text("No queues yet")
+    page.unroute_all(behavior="wait")
+
+
+def check_first_call(base, path):
+    """The empty overview shows commands that work."""
+    page.goto(base)
+    see("Make a first call")
+    page.screenshot(path=f"{SCREENSHOT_DIR}/overview-empty.png")
+    script = page.locator("main pre").inner_text() + "\nkill $!"
+    page.request.post(f"{base}/api/v1/ephemeral/configure", data={"queue": "first"})
+    expect(page.locator("main")).not_to_contain_text("Make a first call")
+    page.request.delete(f"{base}/api/v1/ephemeral/queue/first")
+    see("Make a first call")
+    assert '{"payload":"Hello!"}' in subprocess.check_output(script, shell=True, env=path, text=True)
+    expect(page.locator("main")).not_to_contain_text("Make a first call")
+
+
+def check_pages_without_database(base):
+    page.goto(f"{base}/#/durable")
+    see("needs PostgreSQL")
+    expect(page.locator("main button")).to_have_count(0)
+    page.screenshot(path=f"{SCREENSHOT_DIR}/durable-off.png")
+
+
+def check_frozen_broker(base, broker):
+    page.goto(f"{base}/#/services")
+    see("Sampled at")
+    broker.send_signal(signal.SIGSTOP)
+    # The page needs 7 s. The other requests would time out after 60 s.
+    expect(page.locator(".banner")).to_contain_text("not responding", timeout=DETECTION_MS)
+    page.screenshot(path=f"{SCREENSHOT_DIR}/services-frozen.png")
+    broker.send_signal(signal.SIGCONT)
+    expect(page.locator(".banner")).to_have_count(0)
+
+
+def check_plain_broker():
+    """A broker without authentication or a database."""
     with tempfile.TemporaryDirectory() as directory:
         ready = pathlib.Path(directory, "url")
         path = {"PATH": f"{pathlib.Path(QUEEN).parent}:{os.defpath}"}
@@ -448,12 +498,10 @@ def check_first_call():
         try:
             while broker.poll() is None and not (ready.exists() and ready.read_text()):
                 page.wait_for_timeout(50)
-            page.goto(ready.read_text().strip())
-            see("Make a first call")
-            page.screenshot(path=f"{SCREENSHOT_DIR}/overview-empty.png")
-            script = page.locator("main pre").inner_text() + "\nkill $!"
-            assert '{"payload":"Hello!"}' in subprocess.check_output(script, shell=True, env=path, text=True)
-            expect(page.locator("main")).not_to_contain_text("Make a first call")
+            base = ready.read_text().strip().rstrip("/")
+            check_first_call(base, path)
+            check_pages_without_database(base)
+            check_frozen_broker(base, broker)
             act("Set token or tenant", tenant=TENANT)
             expect(page.locator(".banner")).to_contain_text("QUEEN_TENANCY_HEADER is off")
         finally:
@@ -471,7 +519,7 @@ with sync_playwright() as playwright:
         check_login()
         check_time_axis(page)
         check_queue_lifecycle()
-        for checks in FormChecks, PayloadChecks, DialogChecks, TableChecks:
+        for checks in FormChecks, PayloadChecks, DialogChecks, LossChecks, TableChecks:
             checks(page, api, act, see, visit).run()
         check_durable_data()
         check_failing_jobs()
@@ -484,7 +532,8 @@ with sync_playwright() as playwright:
         check_services()
         check_many_queues()
         check_overview()
-        check_first_call()
+        check_unknown_queues()
+        check_plain_broker()
     except Exception:
         print(errors, page.inner_text("body"))
         raise

@@ -3,6 +3,15 @@
 from playwright.sync_api import expect
 
 
+def fill(dialog, fields):
+    for name, value in fields.items():
+        control = dialog.locator(f"[name={name}]")
+        if name.endswith("Mode"):
+            control.select_option(value)
+        else:
+            control.fill(value)
+
+
 class Checks:
     def __init__(self, page, api, act, see, visit):
         self.page = page
@@ -22,10 +31,17 @@ class Checks:
     def open(self, label):
         self.page.get_by_role("button", name=label, exact=True).first.click()
 
+    def fill(self, **fields):
+        fill(self.dialog, fields)
+
+    def agree(self):
+        """Answers the question before a change that drops messages."""
+        self.open("Save and drop messages")
+        expect(self.dialog).to_have_count(0)
+
     def submit(self, expected, **fields):
         """Submits the open dialog, which must stay open and show `expected`."""
-        for name, value in fields.items():
-            self.dialog.locator(f"[name={name}]").fill(value)
+        self.fill(**fields)
         self.dialog.locator("[type=submit]").click()
         expect(self.dialog).to_contain_text(expected)
 

@@ -107,6 +107,18 @@ class DialogChecks(Checks):
             self.close()
             self.delete(section, "fresh")
 
+    def check_names_that_cannot_be_opened(self):
+        self.visit("durable", "Declare queue")
+        for label in ["Declare queue", "Push message"]:
+            self.open(label)
+            self.see_error("queue", "only of spaces", queue="  ")
+            self.see_error("queue", 'must not be ".."', queue="..")
+            self.close()
+        self.api("configure", {"queue": "  "})
+        self.page.get_by_role("link", name='" "').click()
+        expect(self.page.locator("h1")).to_have_text('"  "')
+        self.act("Delete queue")
+
     def check_errors_at_their_fields(self):
         self.api("configure", {"queue": "strict"})
         self.visit("durable/strict", "Configure")

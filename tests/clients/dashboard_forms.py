@@ -19,7 +19,10 @@ class FormChecks(Checks):
 
     def check_policies_and_ephemeral_options(self):
         self.visit("policies", "No policies")
-        self.act("Create policy", name="short", pattern="^limited$", **{"message-ttl": "400"})
+        self.open("Create policy")
+        ttl = {"message-ttlMode": "amount", "message-ttl": "400"}
+        self.submit("older than 400 s", name="short", pattern="^limited$", **ttl)
+        self.agree()
         self.act("Edit", **{"message-ttl": "500"})
         self.see("500 s")
         self.open("Create policy")
@@ -33,7 +36,7 @@ class FormChecks(Checks):
         assert queue["declaredOptions"]["ttlMs"] is None, "the policy is not copied into the queue"
         self.open("Configure")
         expect(self.dialog).to_contain_text("In effect: 500 s")
-        self.submit("limits this to 500 s", ttlMs="600")
+        self.submit("limits this to 500 s", ttlMsMode="amount", ttlMs="600")
         self.close()
         [queue] = self.api("ephemeral/queues")["queues"]
         declared = {name: value for name, value in queue["declaredOptions"].items() if isinstance(value, int)}
@@ -50,8 +53,10 @@ class FormChecks(Checks):
         self.submit("Lease must be from 1 s", leaseTime="0")
         expect(self.dialog.locator("[name=ttl]")).to_have_count(0)
         self.dialog.locator("[name=encryptionEnabled]").select_option("true")
+        self.submit("older than 90 s", leaseTime="2", retentionSeconds="90")
         with self.page.expect_request("**/configure") as request:
-            self.submit("QUEEN_ENCRYPTION_KEY", leaseTime="2", retentionSeconds="90")
+            self.open("Save and drop messages")
+        expect(self.dialog).to_contain_text("QUEEN_ENCRYPTION_KEY")
         sent = request.value.post_data_json["options"]
         retention = {"retentionEnabled": True, "retentionSeconds": 90, "completedRetentionSeconds": None}
         assert sent == {"leaseTime": 2, "encryptionEnabled": True, **retention}, sent

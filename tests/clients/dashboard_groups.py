@@ -69,6 +69,8 @@ class GroupChecks:
     def check_skip_of_a_hanging_job(self) -> None:
         self.pop(options="batch=3")
         dialog = self.open("Skip message")
+        expect(self.page.locator("main")).to_contain_text("its lease lasts until")
+        expect(self.page.locator("main")).not_to_contain_text("progress")
         expect(dialog).to_contain_text("loses its lease")
         self.submit(dialog)
         assert self.dead_letters() == [0]

@@ -1,5 +1,7 @@
 """Every row and column of the dashboard's tables can be reached. Called by dashboard.py."""
 
+from urllib.parse import quote
+
 from dashboard_checks import Checks
 from playwright.sync_api import expect
 
@@ -32,6 +34,31 @@ class TableChecks(Checks):
         self.page.set_viewport_size(original)
         self.api("policies/invoice-reminders", method="DELETE")
         self.delete("durable", queue)
+
+    def check_long_names(self):
+        for name in ["W" * 500, "W" * 250 + " " + "W" * 250]:
+            path = quote(name)
+            self.api("push", {"items": [{"queue": name, "partition": name, "payload": 1}]})
+            [message] = self.api(f"pop/queue/{path}?consumerGroup={path}")["messages"]
+            ack = {key: message[key] for key in ["transactionId", "partitionId", "leaseId", "consumerGroup"]}
+            self.api("ack", {**ack, "status": "dlq", "error": name})
+            self.api(f"policies/{path}", {"pattern": name[:200], "definition": {"leaseTime": 30}}, "PUT")
+            timer = {"op": "schedule", "queue": name, "partition": name, "timerKey": name, "delayMs": 3_600_000}
+            self.api("timers", [{**timer, "txn": "t", "payload": ""}])
+            for location, title in [("dlq", "Dead"), ("groups", "Consumer"), ("policies", "Policies")]:
+                self.visit(location, title)
+                self.see_whole_row(location)
+            self.visit("timers", "Timers")
+            self.rows.get_by_role("link").click()
+            self.see("Cancel timer")
+            self.see_whole_row("timers")
+            self.act("Cancel timer")
+            self.api(f"policies/{path}", method="DELETE")
+            self.delete("durable", path)
+
+    def see_whole_row(self, location):
+        hidden = self.rows.filter(has_text="WWW").first.evaluate(HIDDEN_CELLS)
+        assert not hidden, (location, hidden)
 
     def check_emptied_page_of_dead_letters(self):
         self.dead_letter("paged", "a", 51)

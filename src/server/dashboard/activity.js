@@ -4,7 +4,7 @@
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { get, url, usePolling, withQuery } from "./api.js";
 import { Charts, chartDuration, rateChart } from "./chart.js";
-import { Pending, duration, ifCounted } from "./components.js";
+import { Pending, duration, ifCounted, visible } from "./components.js";
 
 const PAGE_ROWS = 50;
 const BUSIEST_ROWS = 5;
@@ -64,7 +64,7 @@ const COLUMNS = [
 const queueTable = (section) => ({
   heading: "Queue",
   name: (row) =>
-    html`<a href=${url`#/${row.class}/${row.queue}`} title=${row.queue}>${row.queue}</a> ${!section && html`<small class="muted">${row.class}</small>`}`,
+    html`<a href=${url`#/${row.class}/${row.queue}`} title=${row.queue}>${visible(row.queue)}</a> ${!section && html`<small class="muted">${row.class}</small>`}`,
   columns: COLUMNS.filter(({ only }) => !only || only === (section ?? "durable")),
 });
 
@@ -91,11 +91,19 @@ const loadQueues = (query) => get(withQuery("activity/queues", query));
 /** Until the first snapshot is complete, a response may lack durable queues. */
 const isLoading = (data, field) => !data?.sampledAt && !data?.[field].length;
 
-export function BusiestQueues() {
-  const { data, error } = usePolling(() => loadQueues({ limit: BUSIEST_ROWS }));
-  if (isLoading(data, "queues")) return html`<${Pending} error=${error} />`;
-  if (!data.queues.length) return html`<p class="card empty">${NO_QUEUES}</p>`;
-  return html`<${ActivityTable} ...${queueTable()} rows=${data.queues} />`;
+export const useBusiestQueues = () => usePolling(() => loadQueues({ limit: BUSIEST_ROWS }));
+
+/** Whether a listing is known to be empty. */
+export const hasNoQueues = (data) => Boolean(data?.sampledAt) && !data.total && !data.unreachable.length;
+
+export function BusiestQueues({ data, error }) {
+  if (isLoading(data, "queues") && !data?.durableUnavailable) return html`<${Pending} error=${error} />`;
+  if (hasNoQueues(data)) return html`<p class="card empty">${NO_QUEUES}</p>`;
+  return html`<div class="stack">
+    <${Unreachable} brokers=${data.unreachable} />
+    ${data.durableUnavailable && html`<p class="card" role="alert">Durable queues are missing, because they cannot be read now.</p>`}
+    ${data.queues.length > 0 && html`<${ActivityTable} ...${queueTable()} rows=${data.queues} />`}
+  </div>`;
 }
 
 export const QueueList = ({ section, search }) =>
@@ -126,9 +134,10 @@ export function ActivityList({ id, search, load, field, table, empty }) {
   const { [field]: rows, total, unreachable } = data;
   const inboxes = !search && id === "ephemeral" ? data.inboxes : null;
   const end = offset + PAGE_ROWS;
+  const none = search ? "No matching names." : empty;
   return html`<div class="stack">
     <${Unreachable} brokers=${unreachable} />
-    ${total || inboxes?.count ? html`<${ActivityTable} ...${{ ...table, rows, inboxes, sort, onSort }} />` : html`<p class="card empty">${search ? "No matching names." : empty}</p>`}
+    ${total || inboxes?.count ? html`<${ActivityTable} ...${{ ...table, rows, inboxes, sort, onSort }} />` : html`<p class="card empty">${unreachable.length ? "The other brokers have none." : none}</p>`}
     ${id === "durable" && data.capped && html`<${Capped} search=${search} />`}
     <div class="toolbar end">
       <span class="muted">

@@ -14,6 +14,12 @@ export const url = (parts, ...values) => String.raw(parts, ...values.map(encodeU
 export const withQuery = (path, params) =>
   `${path}?${new URLSearchParams(Object.entries(params).filter(([, value]) => value))}`;
 
+/** Why a name should not be given to something new, if the dashboard could not show or open it. */
+export function nameProblem(name) {
+  if (!name.trim()) return "must not consist only of spaces";
+  if (/^\.\.?$/.test(name)) return `must not be "${name}", which a browser cannot put in a path`;
+}
+
 /** A browser removes the segments `.` and `..`, even if escaped, and would call another route. */
 function rejectDotSegments(method, path, body) {
   const name = path.split("?")[0].match(/\/(\.\.?)(\/|$)/)?.[1];
@@ -61,7 +67,7 @@ export function useEvent(name, listener) {
 }
 
 /** Calls `load` while the page is visible, and after each action. Returns `{data}` or `{error}`. */
-export function usePolling(load, inputs = []) {
+export function usePolling(load, inputs = [], { backsOff = true } = {}) {
   const [result, setResult] = useState({});
   const [actions, setActions] = useState(0);
   useEvent("action-done", () => setActions((count) => count + 1));
@@ -76,7 +82,8 @@ export function usePolling(load, inputs = []) {
         );
         if (active) setResult(next);
         // Slow queries are repeated less often, to limit the load on the database.
-        const pauseMs = Math.min(Math.max(REFRESH_MS, 9 * (performance.now() - started)), PAUSE_MS_MAX);
+        const backoffMs = backsOff ? 9 * (performance.now() - started) : 0;
+        const pauseMs = Math.min(Math.max(REFRESH_MS, backoffMs), PAUSE_MS_MAX);
         await new Promise((resolve) => setTimeout(() => requestAnimationFrame(resolve), pauseMs));
       }
     })();

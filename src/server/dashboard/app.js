@@ -2,10 +2,11 @@
 
 import { html, render, useEffect, useState } from "./vendor/preact.js";
 import { useEvent, useIsTenantIgnored } from "./api.js";
-import { Dialog, Header, Links, SignIn } from "./components.js";
+import { Dialog, Header, Links, Pending, SignIn } from "./components.js";
 import { Connections } from "./connections.js";
 import { DeadLetters, Keys, Namespaces, QueueTimers, TimersPage } from "./data.js";
 import { Group, Groups } from "./groups.js";
+import { OutageBanner, outageOf, useHealth } from "./health.js";
 import { Brokers, Overview } from "./overview.js";
 import { Policies } from "./policies.js";
 import { Queue, Queues } from "./queues.js";
@@ -24,14 +25,23 @@ const SECTIONS = [
   { section: "topics", title: "Topics", List: Topics, Item: Topic },
   { section: "connections", title: "Connections", List: Connections },
   { section: "ephemeral", title: "Ephemeral queues", List: Queues, Item: Queue },
-  { section: "durable", title: "Durable queues", List: Queues, Item: Queue },
-  { section: "groups", title: "Consumer groups", List: titled(Groups), Item: Group },
-  { section: "dlq", title: "Dead letters", List: titled(DeadLetters) },
-  { section: "kv", title: "Key-value store", List: Namespaces, Item: Keys },
-  { section: "timers", title: "Timers", List: TimersPage, Item: QueueTimers },
+  { section: "durable", title: "Durable queues", List: Queues, Item: Queue, isDurable: true },
+  { section: "groups", title: "Consumer groups", List: titled(Groups), Item: Group, isDurable: true },
+  { section: "dlq", title: "Dead letters", List: titled(DeadLetters), isDurable: true },
+  { section: "kv", title: "Key-value store", List: Namespaces, Item: Keys, isDurable: true },
+  { section: "timers", title: "Timers", List: TimersPage, Item: QueueTimers, isDurable: true },
   { section: "policies", title: "Policies", List: Policies },
   { section: "switches", title: "Pause and resume", List: Switches },
 ];
+
+const WithoutDatabase = ({ title }) => html`<${Header} title=${title} />
+  <p class="card empty">This page needs PostgreSQL, and the broker runs without it. See <code>QUEEN_DURABLE</code> and the <a href="#//Brokers">broker's status</a>.</p>`;
+
+function viewOf({ List, Item, isDurable }, name, health) {
+  if (isDurable && !health.last && !health.error) return Pending;
+  if (isDurable && health.last?.database === "off") return WithoutDatabase;
+  return (name && Item) || List;
+}
 
 function parseLocation() {
   try {
@@ -73,6 +83,7 @@ function App() {
   const [action, setAction] = useState();
   const [toast, setToast] = useState();
   const [menuOpen, setMenuOpen] = useState(false);
+  const health = useHealth();
   const isTenantIgnored = useIsTenantIgnored(session);
   useEvent("hashchange", () => setMenuOpen(false));
   useEvent("hashchange", () => setLocation(parseLocation()));
@@ -85,7 +96,8 @@ function App() {
     return () => clearTimeout(timer);
   }, [toast]);
 
-  const { title, List, Item } = SECTIONS.find((one) => one.section === section) ?? SECTIONS[0];
+  const page = SECTIONS.find((one) => one.section === section) ?? SECTIONS[0];
+  const { title } = page;
   const links = Object.fromEntries(SECTIONS.map((one) => [one.title, `#/${one.section}`]));
   document.title = `${name ?? title} · queen`;
   return html`<aside class=${menuOpen ? "open" : null}>
@@ -99,11 +111,14 @@ function App() {
       </select>
     </aside>
     <div>
-      <${PausedBanner} />
+      <${OutageBanner} health=${health} />
+      <${PausedBanner} health=${health} />
       ${isTenantIgnored && html`<${IgnoredTenant} />`}
-      <main key=${[session, section, name].join("/")}><${(name && Item) || List} ...${{ section, name, tab, title }} /></main>
+      <main key=${[session, section, name].join("/")} class=${health.error ? "stale" : null}>
+        <${viewOf(page, name, health)} ...${{ section, name, tab, title, health }} />
+      </main>
     </div>
-    ${action && html`<${Dialog} ...${action} onClose=${() => setAction()} />`}
+    ${action && html`<${Dialog} ...${action} outage=${outageOf(health)} onClose=${() => setAction()} />`}
     <${Reports} />
     <div class="toast" role="status">${toast}</div>`;
 }

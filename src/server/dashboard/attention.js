@@ -2,7 +2,7 @@
 
 import { html } from "./vendor/preact.js";
 import { get, url, usePolling } from "./api.js";
-import { Pending } from "./components.js";
+import { Pending, visible, withCode } from "./components.js";
 
 const PER_KIND_MAX = 100;
 
@@ -30,6 +30,7 @@ const PROBLEMS = {
   failing_group: { label: "Failing jobs", page: queuePage, list: () => "#/groups" },
   full_queue: { label: "Full queue", page: queuePage, list: queueList },
   rejected_pushes: { label: "Rejected pushes", page: queuePage, list: queueList },
+  dropped_messages: { label: "Dropped messages", page: queuePage, list: queueList },
   full_dedup_cache: { label: "Full dedup cache", page: queuePage, list: queueList },
   spooled: { label: "Spooled", page: brokersPage },
   unpinned_threads: { label: "Unpinned threads", page: brokersPage },
@@ -47,8 +48,8 @@ function Problem({ item }) {
   return html`<li>
     <span class="badge ${item.severity}" title=${item.severity}>${label}</span>
     <div>
-      ${item.queue && html`<b>${item.queue}</b>`} ${item.cause}
-      <a class="remedy" href=${page(item)}>${item.remedy}</a>
+      ${item.queue && html`<b>${visible(item.queue)}</b>`} ${item.queue ? item.cause : withCode(item.cause)}
+      <a class="remedy" href=${page(item)}>${withCode(item.remedy)}</a>
     </div>
     ${item.more > 0 && html`<a href=${list(item)}>${item.more.toLocaleString()} more</a>`}
   </li>`;

@@ -2,7 +2,7 @@
 
 import { html } from "./vendor/preact.js";
 import { call, get, url, withQuery } from "./api.js";
-import { Action, counted } from "./components.js";
+import { Action, counted, groupLabel, time, visible } from "./components.js";
 
 const letters = (count) => counted(count, "dead letter");
 
@@ -94,6 +94,14 @@ export function SelectedAction({ operation, rows: selected }) {
   <//>`;
 }
 
+/** Also names the filters that are empty, so that one that is missing is noticed. */
+const scopeOf = ({ queue, consumerGroup, partition, from, to }) => html`<dl class="fields">
+  <dt>Queue</dt><dd>${queue ? visible(queue) : html`<b>All queues</b>`}</dd>
+  <dt>Group</dt><dd>${consumerGroup ? groupLabel(consumerGroup) : html`<b>All groups</b>`}</dd>
+  <dt>Partition</dt><dd>${partition ? visible(partition) : html`<b>All partitions</b>`}</dd>
+  <dt>Failed</dt><dd>${from && html`from ${time(from)} `}${to && html`before ${time(to)}`}${!from && !to && html`<b>At any time</b>`}</dd>
+</dl>`;
+
 export function MatchingAction({ operation, filter }) {
   async function prepare() {
     const { messages, total: matches } = await get(withQuery("dlq", { ...filter, limit: 50 }));
@@ -105,10 +113,10 @@ export function MatchingAction({ operation, filter }) {
       ? (await get(withQuery("dlq", { ...bounded, orphaned: true, limit: 1 }))).total
       : 0;
     const total = Math.max(matches - orphans, 0);
-    const scope = filter.queue ? html`<b>${filter.queue}</b>` : html`<b>all queues</b>`;
     return {
       run: (_, control) => runMatching(operation, bounded, total, control),
-      children: html`<p>${operation.verb} <b>${letters(total)}</b> that match the filters, in ${scope}? ${operation.effect}</p>
+      children: html`<p>${operation.verb} <b>${letters(total)}</b>? ${operation.effect}</p>
+        ${scopeOf(filter)}
         ${orphanNote(orphans)}
         <p class="muted">Messages that fail from now on are not included.</p>`,
     };

@@ -1,24 +1,36 @@
 // Shared components. Preact inserts all values as text, so names and payloads cannot inject markup.
 
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
-import { emit, usePolling } from "./api.js";
+import { emit, useEvent, usePolling } from "./api.js";
 import { explain, relabel } from "./fields.js";
 import { layOut, stringify } from "./json.js";
 
 const PAGE_ROWS = 50;
+const WORD_CHARS_MAX = 20;
 const PREVIEW_CHARS = 48;
 const PAYLOAD_CHARS_MAX = 100_000;
 
 const format = (value) => (typeof value === "number" ? value.toLocaleString() : (value ?? "–"));
 
-/** Keeps a name on one line. Text with spaces wraps between its words. */
-const cell = (value) =>
-  typeof value === "string" && !/\s/.test(value)
-    ? html`<span class="name" title=${value}>${value}</span>`
-    : format(value);
+/** Quotes a name that begins or ends with a space, which would otherwise be invisible. */
+export const visible = (name) =>
+  typeof name !== "string" || name === name.trim() ? name : `"${name.replaceAll(" ", "\u00a0")}"`;
+
+/** Shows the commands that the broker's texts have in backticks as code. */
+export const withCode = (text) =>
+  text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
+
+/** Keeps a name on one line. Text with spaces wraps between its words, unless one is too long for that. */
+function cell(value) {
+  if (typeof value !== "string") return format(value);
+  if (!/\S\s+\S/.test(value)) return html`<span class="name" title=${value}>${visible(value)}</span>`;
+  return value.split(/\s/).some((word) => word.length > WORD_CHARS_MAX)
+    ? html`<div class="long">${value}</div>`
+    : value;
+}
 
 /** Pops without a group share one with a reserved name. */
-export const groupLabel = (name) => (name === "__QUEUE_MODE__" ? "(default)" : name);
+export const groupLabel = (name) => (name === "__QUEUE_MODE__" ? "(default)" : visible(name));
 export const groupName = (label) => (label === "(default)" ? "__QUEUE_MODE__" : label);
 
 /** Hides a figure of a row that has `partial`, which would be too low. */
@@ -48,7 +60,8 @@ export const bytes = withUnit({ GiB: 2 ** 30, MiB: 2 ** 20, KiB: 2 ** 10, B: 1 }
 
 export const ago = (iso) => iso && html`<time title=${iso}>${duration(Date.now() - Date.parse(iso))} ago</time>`;
 
-export const Header = ({ title, children }) => html`<header class="toolbar"><h1>${title}</h1>${children}</header>`;
+export const Header = ({ title, children }) =>
+  html`<header class="toolbar"><h1>${visible(title)}</h1>${children}</header>`;
 
 export const Stats = ({ values }) => html`<dl class="stats">
   ${Object.entries(values).map(([name, value]) => html`<div class="card"><dt>${name}</dt><dd>${format(value)}</dd></div>`)}
@@ -63,7 +76,7 @@ export const Links = ({ label, links, current }) => html`<nav aria-label=${label
 export function Pending({ error }) {
   if (!error) return html`<p class="card empty">Loading…</p>`;
   const needsSession = [401, 403].includes(error.status) || [error.code, error.reason].includes("bad_tenant");
-  return html`<div class="card toolbar"><span role="alert">${error.message}</span>${needsSession && html`<${SignIn} label="Sign in" />`}</div>`;
+  return html`<div class="card toolbar"><span role="alert">${withCode(error.message)}</span>${needsSession && html`<${SignIn} label="Sign in" />`}</div>`;
 }
 
 /** A checkbox that adds `rows` to `selection.rows`, a map by id, or removes them. */
@@ -185,17 +198,54 @@ export function Payload({ value = null }) {
  * `onProgress(done, total)` and a `signal` to stop. If its result has a `summary` or warnings, the
  * dialog stays open to show them. Otherwise it closes, and the page shows the result's `toast`.
  *
+ * Before a change that drops data, `run` awaits `askFirst(subject, losses)`, which continues only if
+ * there are none or the user agrees. Its `requestId` is the same when the same values are sent again.
+ *
  * Errors and warnings use the labels and units of `fields`, and an error is shown at its `Field`.
  * If the dialog has been closed, the page shows them until they are dismissed.
  */
 export const Action = (action) =>
   html`<button class=${action.destructive ? "bad" : null} onClick=${() => emit("action-open", action)}>${action.label}</button>`;
 
-export function Dialog({ label, confirm = label, destructive, wide, prepare, fields = [], onClose, ...given }) {
+/** `crypto.randomUUID` exists only on pages that come over HTTPS or from localhost. */
+const randomId = () =>
+  Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+
+function Question({ subject, losses, onBack, onAgree }) {
+  const back = useRef();
+  // A second press of Enter must not agree.
+  useLayoutEffect(() => back.current.focus(), []);
+  // Nor must the second click of a double click.
+  const agree = (event) => event.detail < 2 && onAgree();
+  return html`<div class="question" role="alertdialog" aria-label="Drop stored messages?">
+    <p><b>This change can drop stored messages, and that cannot be undone.</b> ${subject}</p>
+    ${losses.map((loss) => html`<p class="notice">${loss}</p>`)}
+    <div class="toolbar end">
+      <button type="button" ref=${back} onClick=${onBack}>Back</button>
+      <button type="button" class="bad" onClick=${agree}>Save and drop messages</button>
+    </div>
+  </div>`;
+}
+
+export function Dialog({ label, confirm = label, destructive, wide, prepare, fields = [], outage, onClose, ...given }) {
   const dialog = useRef();
   const stop = useRef();
+  const requestIds = useRef({});
+  const hasOutcome = useRef(false);
   const [{ run, children }, setContent] = useState(given);
-  const [{ busy, progress, error, outcome }, setState] = useState({});
+  const [{ busy, progress, error, outcome, question }, setState] = useState({});
+  // A form must not act on one page while another is shown. An action may itself open a page.
+  useEvent("hashchange", () => hasOutcome.current || dialog.current.close());
+  const askFirst = (subject, losses) =>
+    new Promise((resolve, reject) => {
+      if (!losses.length) return resolve();
+      if (!dialog.current?.open) return reject(new Error("It would drop messages, and was not confirmed."));
+      function onAgree() {
+        setState({ busy: true });
+        resolve();
+      }
+      setState({ question: { subject, losses, onAgree, onBack: () => setState({}) } });
+    });
   useLayoutEffect(() => {
     dialog.current.showModal();
     prepare?.().then(setContent, (error) => setState({ error }));
@@ -207,14 +257,16 @@ export function Dialog({ label, confirm = label, destructive, wide, prepare, fie
     emit("field-error");
     stop.current = new AbortController();
     const onProgress = (value, max) => setState({ busy: true, progress: { value, max } });
+    const form = Object.fromEntries(new FormData(event.target));
+    const values = JSON.stringify(form);
+    requestIds.current[values] ??= randomId();
+    const requestId = requestIds.current[values];
     try {
-      const result = await run(Object.fromEntries(new FormData(event.target)), {
-        onProgress,
-        signal: stop.current.signal,
-      });
+      const result = await run(form, { onProgress, signal: stop.current.signal, askFirst, requestId });
       const warnings = warningsOf(result).map((warning) => relabel(warning, fields).message);
       const summary = result?.summary ?? result?.toast ?? `${label}: done`;
       if (result?.summary || warnings.length) {
+        hasOutcome.current = true;
         if (dialog.current?.open) setState({ outcome: { summary, warnings } });
         else emit("action-report", [summary, ...warnings].join(" "));
         emit("action-done");
@@ -237,15 +289,17 @@ export function Dialog({ label, confirm = label, destructive, wide, prepare, fie
   const report =
     outcome &&
     html`<div class="outcome" role="status">
-    <p>${outcome.summary}</p>${outcome.warnings.map((warning) => html`<p class="notice">${warning}</p>`)}
+    <p>${outcome.summary}</p>${outcome.warnings.map((warning) => html`<p class="notice">${withCode(warning)}</p>`)}
   </div>`;
-  return html`<dialog ref=${dialog} class=${wide && !outcome ? "wide" : null} aria-label=${label} onClose=${onClose}><form onSubmit=${submit}>
+  return html`<dialog ref=${dialog} class=${wide && !outcome && !question ? "wide" : null} aria-label=${label} onClose=${onClose}><form onSubmit=${submit}>
     <h2>${label}</h2>
-    ${report ?? children}
+    <div class="contents" hidden=${Boolean(question)}>${report ?? children}</div>
+    ${question && html`<${Question} ...${question} />`}
     ${!run && !error && html`<p class="muted">Loading…</p>`}
-    <footer>
+    <footer hidden=${Boolean(question)}>
+      ${outage && !error && html`<p role="alert">${outage}</p>`}
       ${progress && html`<label>${format(progress.value)} of ${format(progress.max)}<progress ...${progress} /></label>`}
-      ${error && html`<p role="alert">${error.message}</p>`}
+      ${error && html`<p role="alert">${withCode(error.message)}</p>`}
       <div class="toolbar end">
         ${progress && html`<button type="button" onClick=${() => stop.current.abort()}>Stop</button>`}
         <button type="button" onClick=${() => dialog.current.close()}>Close</button>

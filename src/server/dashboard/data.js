@@ -3,7 +3,19 @@
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { call, get, url, useEvent, withQuery } from "./api.js";
 import { DELETE, MatchingAction, REPLAY, SelectedAction } from "./bulk.js";
-import { Action, Header, Listing, Payload, counted, groupLabel, groupName, time, useSearch } from "./components.js";
+import {
+  Action,
+  Header,
+  Listing,
+  Payload,
+  counted,
+  groupLabel,
+  groupName,
+  time,
+  useSearch,
+  visible,
+} from "./components.js";
+import { TimerPayload } from "./timer-payload.js";
 
 /** The broker lists only this many of the newest messages. */
 const MESSAGES_MAX = 2000;
@@ -59,7 +71,9 @@ const deadLetterActions = (row) => html`
     <p>This dead letter of <b>${row.transactionId}</b> will be deleted. ${DELETE.effect}</p>
   <//>`;
 
-const source = (row) => html`<a href=${url`#/durable/${row.queue}/Dead letters`} title=${row.queue}>${row.queue}</a>
+const source = (
+  row,
+) => html`<a href=${url`#/durable/${row.queue}/Dead letters`} title=${row.queue}>${visible(row.queue)}</a>
   <div><small class="name muted" title=${`Partition ${row.partition}`}>${row.partition}</small></div>`;
 
 const failure = (row) =>
@@ -93,9 +107,12 @@ export function DeadLetters({ queue }) {
     empty=${isFiltered ? "No dead letters match the filters." : "No dead letters."} />`;
 }
 
+/** The key discards a payload once its row has another timer. */
+const timerPayload = (row) => html`<${TimerPayload} key=${`${row.timerKey} ${row.updatedAt}`} ...${row} />`;
+
 export const Timers = ({ queue }) => html`<${Listing} field="rows"
   load=${(page) => get(withQuery(url`timers/${queue}`, page))}
-  columns=${{ Key: "timerKey", Partition: "partition", Due: (row) => time(row.deliverAt), "Last error": "lastError" }}
+  columns=${{ Key: "timerKey", Partition: "partition", Due: (row) => time(row.deliverAt), Payload: timerPayload, "Last error": "lastError" }}
   actions=${(row) =>
     html`<${Action} label="Cancel timer" destructive run=${async () => {
       const { ok } = await call("DELETE", url`timers/${queue}/${row.timerKey}`);
@@ -116,7 +133,7 @@ const nextDue = ({ nextDueAt }) =>
 export const TimersPage = () => html`<${Header} title="Timers" />
   <${Listing} field="queues"
     load=${(page) => get(withQuery("resources/timers", page))}
-    columns=${{ Queue: (row) => html`<a href=${url`#/timers/${row.queue}`}>${row.queue}</a>`, Timers: timerCount, "Next due": nextDue }}
+    columns=${{ Queue: (row) => html`<a href=${url`#/timers/${row.queue}`}>${visible(row.queue)}</a>`, Timers: timerCount, "Next due": nextDue }}
     empty="No pending timers." />`;
 
 export const Namespaces = () => html`<${Header} title="Key-value store" />

@@ -16,6 +16,7 @@ import {
   ifCounted,
   time,
   useSearch,
+  visible,
 } from "./components.js";
 import { Seek } from "./seek.js";
 import { Retry, Skip } from "./unblock.js";
@@ -32,10 +33,16 @@ const STATES = {
   },
   Lagging: {
     tone: "warning",
-    meaning: "The group is making progress, but its oldest pending message is old. Add workers.",
+    meaning: "The group receives messages, but its oldest pending one is old. Add workers.",
   },
-  Stable: { tone: "good", meaning: "The group has no pending messages, or is making progress." },
+  Stable: { tone: "good", meaning: "No message is overdue." },
 };
+
+/** A first delivery may use all of its lease, so until then a job that hangs cannot be told from a long one. */
+function meaningOf({ state, blocking }) {
+  if (state !== "Stable" || !blocking?.leasedUntil) return STATES[state]?.meaning;
+  return html`A worker holds the oldest pending message, and its lease lasts until ${time(blocking.leasedUntil)}. If the worker hangs, retry or skip the message.`;
+}
 
 const state = (row) =>
   ifCounted(
@@ -45,7 +52,7 @@ const state = (row) =>
 const sampleAge = (row) => figure(row, "statsAge") > 0 && `${duration(row.statsAge * 1000)} ago`;
 /** Null until the queue has been counted. */
 const figure = (row, field) => (row.partial ? null : row[field]);
-const queueLink = (row) => html`<a href=${url`#/durable/${row.queueName}/Groups`}>${row.queueName}</a>`;
+const queueLink = (row) => html`<a href=${url`#/durable/${row.queueName}/Groups`}>${visible(row.queueName)}</a>`;
 const whileLagging = (row, seconds) =>
   figure(row, "totalLag") > 0 ? (seconds ? duration(seconds * 1000) : "< 1 s") : null;
 
@@ -105,12 +112,12 @@ export function Group({ name, tab: queue }) {
     State: state(data),
     Pending: figure(data, "totalLag"),
     "Oldest pending": whileLagging(data, data.maxTimeLag),
-    "No progress for": whileLagging(data, data.noProgressSeconds),
+    ...(["Stuck", "Idle"].includes(data.state) && { "No progress for": whileLagging(data, data.noProgressSeconds) }),
     "Last ack": ago(data.lastAckAt),
     Leases: figure(data, "members"),
   };
   return html`<${Header} title=${html`${groupLabel(name)} <span class="muted">on</span> ${queueLink(data)}`}><${Seek} ...${data} /><${Delete} ...${data} /><//>
     <${Stats} values=${stats} />
-    ${!data.partial && html`<p class="card">${STATES[data.state]?.meaning}</p>`}
+    ${!data.partial && html`<p class="card">${meaningOf(data)}</p>`}
     <section class="stack">${data.blocking && html`<${Blocking} group=${data} />`}</section>`;
 }

@@ -30,7 +30,7 @@ static ASSETS: &[Asset] = assets! {
         "connections.js" "services.js" "topics.js"
         "app.js" "api.js" "components.js" "overview.js" "queues.js" "data.js"
         "bulk.js" "fields.js" "options.js" "policies.js" "switches.js"
-        "deletion.js" "json.js"
+        "deletion.js" "json.js" "health.js" "losses.js" "timer-payload.js"
         "vendor/preact.js" "vendor/uplot.js";
     "text/plain; charset=utf-8": "vendor/LICENSES.txt";
     "image/svg+xml": "icon.svg";

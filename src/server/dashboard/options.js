@@ -9,11 +9,14 @@ import {
   Field,
   MILLISECONDS,
   SECONDS,
+  TTL_FIELD,
   TTL_MS_MAX,
+  checkNewName,
   fieldError,
-  formatAmount,
+  formatValue,
   readField,
 } from "./fields.js";
+import { losses } from "./losses.js";
 
 const SECONDS_MAX = TTL_MS_MAX / 1000;
 const WHEN_FULL = { reject: "Reject pushes", dropOldest: "Drop the oldest messages" };
@@ -22,7 +25,7 @@ const seconds = (name, label, rest) => ({ name, label, units: SECONDS, max: SECO
 const milliseconds = (name, label, rest) => ({ name, label, units: MILLISECONDS, max: TTL_MS_MAX, ...rest });
 const count = (name, label, rest) => ({ name, label, units: COUNT, ...rest });
 
-const TTL = milliseconds("ttlMs", "Message TTL", { empty: "Not set", hint: "Also applies to stored messages." });
+const TTL = { name: "ttlMs", ...TTL_FIELD };
 const QUEUE_EXPIRY = milliseconds("queueExpiresMs", "Delete the queue if unused for", { empty: "Not set", min: 1 });
 
 /** `write` returns the options that set a value, if they are not just `{[name]: value}`. */
@@ -148,8 +151,26 @@ async function loadDurable(queue) {
     (name) =>
       policyOptions[name] !== null && policyOptions[name] === options[name] && ownOptions[name] !== options[name],
   );
-  return { values: { ...effective, ...ownOptions }, effective, inherited };
+  const pending = detail.partial ? null : detail.totals.pending;
+  return { values: { ...effective, ...ownOptions }, effective, inherited, policyOptions, pending };
 }
+
+/** Clearing the queue's own retention selects that of its policy. */
+const durableLimits = (options, { policyOptions }) => ({
+  ...options,
+  retentionSeconds:
+    options.retentionEnabled === false ? null : (options.retentionSeconds ?? policyOptions.retentionSeconds) || null,
+  evictionLength: (options.overflow === "dropOldest" && options.maxSize) || null,
+});
+
+/** A size that is cleared keeps its value here, because the broker's limit is no lower. */
+const ephemeralLimits = (options, { effective }) => ({
+  ...options,
+  ...(options.policy === "dropOldest" && {
+    evictionLength: options.maxLength ?? effective.maxLength,
+    evictionBytes: options.maxBytes ?? effective.maxBytes,
+  }),
+});
 
 async function saveDurable(queue, options, { mustExist }) {
   const response = await call("POST", "configure", { queue, options, mustExist });
@@ -172,6 +193,7 @@ async function loadEphemeral(queue) {
     values: flattenWindow(row.declaredOptions ?? { policy: row.options.policy }),
     effective: flattenWindow(row.options),
     isImplicit: !row.declaredOptions,
+    pending: row.depth,
   };
 }
 
@@ -192,12 +214,14 @@ const CLASSES = {
   durable: {
     groups: DURABLE_FIELDS,
     load: loadDurable,
+    limits: durableLimits,
     save: saveDurable,
     purge: async (queue) => (await call("POST", url`resources/queues/${queue}/purge`)).purged,
   },
   ephemeral: {
     groups: EPHEMERAL_FIELDS,
     load: loadEphemeral,
+    limits: ephemeralLimits,
     save: saveEphemeral,
     purge: async (queue) => (await call("POST", "ephemeral/reset", { queue })).dropped,
   },
@@ -208,8 +232,7 @@ const overridden = (changes, effective) =>
   [TTL, QUEUE_EXPIRY]
     .filter(({ name }) => name in changes && effective[name] != null && effective[name] < (changes[name] ?? Infinity))
     .map(
-      ({ name, label, units }) =>
-        `${label}: a policy or the broker limits this to ${formatAmount(effective[name], units)}.`,
+      (field) => `${field.label}: a policy or the broker limits this to ${formatValue(effective[field.name], field)}.`,
     );
 
 export const optionFields = (section) => Object.values(CLASSES[section].groups).flat();
@@ -239,17 +262,23 @@ const fieldsets = (section, { values, effective = {}, inherited = [] }) =>
   );
 
 async function optionsForm(section, queue) {
-  const current = await CLASSES[section].load(queue);
-  async function save(form) {
+  const { load, limits } = CLASSES[section];
+  const current = await load(queue);
+  async function save(form, { askFirst }) {
     const changes = readChanges(section, form, current.values);
-    if (Object.keys(changes).length || current.isImplicit)
-      return saveChanges(section, queue, changes, { mustExist: true });
-    // Fails if the queue has been deleted.
-    await CLASSES[section].load(queue);
-    return { toast: "Nothing was changed" };
+    // The queue may have been changed or deleted while the dialog was open.
+    const latest = await load(queue);
+    if (!Object.keys(changes).length && !current.isImplicit) return { toast: "Nothing was changed" };
+    const backlog = latest.pending == null ? "" : `The queue has ${counted(latest.pending, "pending message")}.`;
+    await askFirst(
+      backlog,
+      losses(limits(latest.effective, latest), limits({ ...latest.effective, ...changes }, latest)),
+    );
+    return saveChanges(section, queue, changes, { mustExist: true });
   }
   const deleted = new Error("The queue no longer exists, so nothing was saved. To create it again, declare it.");
-  const run = (form) => save(form).catch((error) => Promise.reject(error.status === 404 ? deleted : error));
+  const run = (form, control) =>
+    save(form, control).catch((error) => Promise.reject(error.status === 404 ? deleted : error));
   const note = current.isImplicit && "Saving declares this queue, so it is no longer removed automatically while idle.";
   const children = html`<p class="muted">The options of <b>${queue}</b>. Only the fields that you change are saved. ${note}</p>
     ${fieldsets(section, current)}`;
@@ -268,9 +297,13 @@ export function Declare({ section }) {
   const fields = optionFields(section);
   const values = Object.fromEntries(fields.map((field) => [field.name, blank(field)]));
   async function run({ queue, ...form }) {
+    checkNewName(QUEUE_NAME, { queue });
     const changes = readChanges(section, form, values);
-    // The route would silently change a queue of the same name. It reports other errors itself.
-    const existing = await CLASSES[section].load(queue).catch(() => null);
+    // The route would silently change a queue of the same name. It reports an invalid name itself.
+    const isAbsent = (error) => [400, 404].includes(error.status);
+    const existing = await CLASSES[section]
+      .load(queue)
+      .catch((error) => (isAbsent(error) ? null : Promise.reject(error)));
     if (existing) throw fieldError("queue", `The queue ${queue} already exists. Configure it, or choose another name.`);
     const result = await saveChanges(section, queue, changes, { mustExist: false });
     location.hash = url`#/${section}/${queue}`;

@@ -1,15 +1,13 @@
 // The overview: calls, problems that need attention, the busiest services and queues, charts of this broker, and the cluster.
 
 import { html } from "./vendor/preact.js";
-import { BusiestQueues } from "./activity.js";
+import { BusiestQueues, hasNoQueues, useBusiestQueues } from "./activity.js";
 import { get, usePolling } from "./api.js";
 import { Attention, brokersPage, useAttention } from "./attention.js";
 import { Charts, percentileChart, rateChart, useRange } from "./chart.js";
-import { Header, Pending, Stats, Table, bytes } from "./components.js";
+import { Header, Pending, Stats, Table, bytes, withCode } from "./components.js";
 import { CallCharts, FirstCall, ServiceTable, callStats, useCalls } from "./services.js";
 
-/** The route does not wait for the database, so a slow response means that the broker hangs. */
-const HEALTH_TIMEOUT_MS = 5000;
 /** Few, so that one kind does not push the others off the screen. */
 const PROBLEMS_PER_KIND = 2;
 const STATUS_TONES = { healthy: "good", paused: "warning", stopping: "warning" };
@@ -64,8 +62,6 @@ function Members() {
   );
 }
 
-const useHealth = () => usePolling(() => get("/health", HEALTH_TIMEOUT_MS));
-
 function Health({ health }) {
   const stats = {
     Status: html`<span class=${STATUS_TONES[health.status] ?? "bad"}>${health.status}</span>`,
@@ -74,34 +70,33 @@ function Health({ health }) {
     "Spooled messages": health.buffered ?? 0,
     Version: health.version,
   };
-  return html`<${Stats} values=${stats} />${health.reason && html`<p class="card" role="status">${health.reason}</p>`}`;
+  return html`<${Stats} values=${stats} />${health.reason && html`<p class="card" role="status">${withCode(health.reason)}</p>`}`;
 }
 
-export function Brokers() {
-  const { data, error } = useHealth();
+export function Brokers({ health: { data, error } }) {
   return html`<${Header} title="Brokers" />
     <section class="stack">${data ? html`<${Health} health=${data} />` : html`<${Pending} error=${error} />`}</section>
     <section class="stack"><${Members} /></section>`;
 }
 
-export function Overview() {
-  const { data: health, error } = useHealth();
+export function Overview({ health: { data: health } }) {
   const attention = useAttention(PROBLEMS_PER_KIND);
   const [range, rangeControl] = useRange();
   const { data: calls } = useCalls(range);
-  if (error) return html`<${Header} title="Overview" /><${Pending} error=${error} />`;
+  const queues = useBusiestQueues();
+  const isUnused = calls?.total === 0 && hasNoQueues(queues.data) && attention.data?.items.length === 0;
   // A green badge above a list of problems would mislead.
   const showStatus = health && (health.status !== "healthy" || attention.data?.items.length === 0);
   const status =
     showStatus &&
     html`<a class="badge ${STATUS_TONES[health.status] ?? "critical"}" href=${brokersPage()}>Broker ${health.status}</a>`;
   return html`<${Header} title="Overview">${status}${rangeControl}<//>
-    <section class="stack">${calls?.total === 0 && html`<${FirstCall} />`}</section>
+    <section class="stack">${isUnused && html`<${FirstCall} />`}</section>
     <section class="stack">${calls && html`<${Stats} values=${callStats(calls.totals)} />`}</section>
     <section class="stack"><h2>Needs attention</h2><${Attention} ...${attention} /></section>
     <section class="stack">${calls?.history?.length > 0 && html`<${CallCharts} data=${calls} />`}</section>
     <section class="stack">${calls?.total > 0 && html`<h2>Busiest services</h2><${ServiceTable} rows=${calls.services} />`}</section>
-    <section class="stack"><h2>Busiest queues</h2><${BusiestQueues} /></section>
+    <section class="stack"><h2>Busiest queues</h2><${BusiestQueues} ...${queues} /></section>
     <section class="stack"><h2>This broker</h2><${BrokerCharts} range=${range} /></section>
     <section class="stack">${health && html`<${Health} health=${health} />`}</section>
     <section class="stack"><${Members} /></section>`;

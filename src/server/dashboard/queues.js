@@ -1,6 +1,6 @@
 // The listings and pages of durable and ephemeral queues.
 
-import { html } from "./vendor/preact.js";
+import { html, useRef } from "./vendor/preact.js";
 import { History, QueueList, activityStats, loadActivity } from "./activity.js";
 import { call, get, url, usePolling, withQuery } from "./api.js";
 import {
@@ -19,7 +19,7 @@ import {
 } from "./components.js";
 import { DeadLetters, Messages, Timers } from "./data.js";
 import { DeleteQueue } from "./deletion.js";
-import { Field, fieldError } from "./fields.js";
+import { Field, checkNewName, fieldError } from "./fields.js";
 import { Groups } from "./groups.js";
 import { JsonText } from "./json.js";
 import { Configure, Declare, Purge, optionFields } from "./options.js";
@@ -49,7 +49,7 @@ const CLASSES = {
         lastError: row.lastError,
       };
     },
-    push: (item) => call("POST", "push", { items: [item] }),
+    push: (item, transactionId) => call("POST", "push", { items: [{ ...item, transactionId }] }),
     tabs: {
       History,
       Partitions: ({ queue }) => html`<${Listing} field="partitions"
@@ -66,7 +66,9 @@ const CLASSES = {
     title: "Ephemeral queues",
     async load(queue) {
       const [row] = (await get(url`ephemeral/queues?limit=1&prefix=${queue}`)).queues;
-      if (row?.queue !== queue) throw new Error("The queue does not exist, or was removed while idle.");
+      if (row?.queue !== queue) {
+        throw Object.assign(new Error("The queue does not exist, or was removed while idle."), { status: 404 });
+      }
       const causes = Object.entries(row.drops).filter(([, count]) => count > 0);
       const drops = causes.map(([cause, count]) => [`Dropped: ${cause}`, count]);
       return { Pending: row.depth, Bytes: row.bytes, ...Object.fromEntries(drops) };
@@ -111,12 +113,14 @@ function readPayload(text) {
 }
 
 function Push({ section, queue }) {
-  async function run(form) {
-    const response = await CLASSES[section].push({ ...form, payload: readPayload(form.payload) });
+  async function run(form, { requestId }) {
+    if (form.queue !== queue) checkNewName(PUSH_FIELDS[0], form);
+    // With the id, a second click after a lost response does not store the message twice.
+    const response = await CLASSES[section].push({ ...form, payload: readPayload(form.payload) }, requestId);
     if (response[0]?.status === "buffered") return { summary: SPOOLED, warnings: warningsOf(response) };
     // A list shows a new queue only after the next snapshot.
     if (!queue) location.hash = url`#/${section}/${form.queue}`;
-    return response;
+    return response[0]?.status === "duplicate" ? { toast: "The earlier attempt had stored the message" } : response;
   }
   const values = { queue, partition: "Default", payload: '{"test": true}' };
   return html`<${Action} label="Push message" fields=${[...PUSH_FIELDS, ...optionFields(section)]} run=${run}>
@@ -134,8 +138,11 @@ export function Queue({ section, name, tab = "History" }) {
   const { load, tabs } = CLASSES[section];
   const { data, error } = usePolling(() => load(name));
   const activity = usePolling(() => loadActivity(section, name));
-  if (!data) return html`<${Header} title=${name} /><${Pending} error=${error} />`;
-  const { lastError, ...counts } = data;
+  // The tabs outlast a failed request, because they hold the filters that their actions use.
+  const exists = useRef(false);
+  if (data || error?.status === 404) exists.current = Boolean(data);
+  if (!exists.current) return html`<${Header} title=${name} /><${Pending} error=${error} />`;
+  const { lastError, ...counts } = data ?? {};
   const links = Object.keys(tabs).map((label) => [label, url`#/${section}/${name}/${label}`]);
   return html`<${Header} title=${name}>
       <${Push} section=${section} queue=${name} />
@@ -143,8 +150,10 @@ export function Queue({ section, name, tab = "History" }) {
       <${Purge} section=${section} queue=${name} />
       <${DeleteQueue} section=${section} queue=${name} />
     <//>
-    <${Stats} values=${{ ...counts, ...activityStats(activity.data) }} />
-    ${lastError && html`<dl class="card fields"><dt>Last error, ${ago(lastError.timestamp)}</dt><dd class="bad">${lastError.message}</dd></dl>`}
+    <div class="stack">
+      ${data ? html`<${Stats} values=${{ ...counts, ...activityStats(activity.data) }} />` : html`<${Pending} error=${error} />`}
+      ${lastError && html`<dl class="card fields"><dt>Last error, ${ago(lastError.timestamp)}</dt><dd class="bad">${lastError.message}</dd></dl>`}
+    </div>
     <${Links} label="Queue" links=${Object.fromEntries(links)} current=${tab} />
     <${Object.hasOwn(tabs, tab) ? tabs[tab] : History} queue=${name} activity=${activity} />`;
 }

@@ -5,7 +5,7 @@ import { ActivityList, ActivityTable, Bar, Unreachable, number } from "./activit
 import { get, url, usePolling, withQuery } from "./api.js";
 import { ProblemsOf } from "./attention.js";
 import { Charts, percentileChart, rateChart, useRange } from "./chart.js";
-import { Header, Payload, Pending, Stats, Table, ago, duration, useSearch } from "./components.js";
+import { Header, Payload, Pending, Stats, Table, ago, duration, useSearch, visible } from "./components.js";
 
 const DEFAULT_URL = "http://127.0.0.1:6632";
 const BUSIEST_ROWS = 5;
@@ -64,7 +64,7 @@ const errorCode = (error) =>
 
 const TABLE = {
   heading: "Service",
-  name: (row) => html`<a href=${url`#/services/${row.service}`} title=${row.service}>${row.service}</a>`,
+  name: (row) => html`<a href=${url`#/services/${row.service}`} title=${row.service}>${visible(row.service)}</a>`,
   columns: [
     { heading: "Calls/s", sort: "rate", cell: (row) => number(row.callsPerSecond) },
     { heading: "Failures/s", sort: "failures", cell: (row) => number(row.failuresPerSecond, "bad") },

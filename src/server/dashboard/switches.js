@@ -1,7 +1,7 @@
 // The switches that pause parts of the broker. Their state comes from /health, which needs no role.
 
 import { html } from "./vendor/preact.js";
-import { call, get, usePolling } from "./api.js";
+import { call } from "./api.js";
 import { Action, Header, Pending, Table } from "./components.js";
 
 /** `id` is the name in /health. `body` returns the request that pauses or resumes. */
@@ -50,11 +50,8 @@ const SWITCHES = [
   },
 ];
 
-const useSwitches = () =>
-  usePolling(async () => {
-    const { paused = [] } = await get("/health");
-    return SWITCHES.map((one) => ({ ...one, paused: paused.includes(one.id) }));
-  });
+const switchesOf = ({ data }) =>
+  data && SWITCHES.map((one) => ({ ...one, paused: Boolean(data.paused?.includes(one.id)) }));
 
 function Toggle({ label, effect, path, body, paused }) {
   async function run() {
@@ -74,15 +71,15 @@ const COLUMNS = {
   "While paused": (row) => html`<span class="prose">${row.effect}</span>`,
 };
 
-export function Switches({ title }) {
-  const { data, error } = useSwitches();
+export function Switches({ title, health }) {
+  const data = switchesOf(health);
   return html`<${Header} title=${title} />
-    ${data ? html`<${Table} rows=${data} columns=${COLUMNS} actions=${Toggle} />` : html`<${Pending} error=${error} />`}`;
+    ${data ? html`<${Table} rows=${data} columns=${COLUMNS} actions=${Toggle} />` : html`<${Pending} error=${health.error} />`}`;
 }
 
-export function PausedBanner() {
-  const labels = useSwitches()
-    .data?.filter((one) => one.paused)
+export function PausedBanner({ health }) {
+  const labels = switchesOf(health)
+    ?.filter((one) => one.paused)
     .map((one) => one.label.toLowerCase());
   if (!labels?.length) return null;
   return html`<div class="banner" role="status"><span><b>Paused:</b> ${labels.join(", ")}</span><a href="#/switches">Resume</a></div>`;

@@ -5,11 +5,11 @@ import { ActivityList, Unreachable, number, totalAndRate } from "./activity.js";
 import { get, url, usePolling, withQuery } from "./api.js";
 import { ProblemsOf } from "./attention.js";
 import { Charts, rateChart } from "./chart.js";
-import { Header, Pending, Stats, useSearch } from "./components.js";
+import { Header, Pending, Stats, useSearch, visible } from "./components.js";
 
 const TABLE = {
   heading: "Topic",
-  name: (row) => html`<a href=${url`#/topics/${row.queue}`} title=${row.queue}>${row.queue}</a>`,
+  name: (row) => html`<a href=${url`#/topics/${row.queue}`} title=${row.queue}>${visible(row.queue)}</a>`,
   columns: [
     { heading: "Published/s", sort: "rate", cell: (row) => number(row.publishedPerSecond) },
     { heading: "Lost/s", sort: "lost", cell: (row) => number(row.lostPerSecond, "bad") },

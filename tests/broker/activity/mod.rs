@@ -13,13 +13,14 @@ use crate::durable::fixture::WAIT_TIMEOUT;
 use crate::support::eventually_within;
 use crate::tenant::Tenant;
 
-/// Polls a route until it returns a complete response that satisfies `condition`.
+/// Polls a route until it has finished loading, and its response satisfies `condition`.
 #[track_caller]
 fn poll(tenant: &Tenant, target: &str, mut condition: impl FnMut(&Value) -> bool) -> Value {
     let mut body = Value::Null;
     eventually_within(WAIT_TIMEOUT, &format!("{target} has the expected result"), || {
         body = tenant.get(&format!("activity/{target}"));
-        body["sampledAt"].is_string() && condition(&body)
+        let is_loading = body["sampledAt"].is_null() && body["durableUnavailable"] != true;
+        !is_loading && condition(&body)
     });
     body
 }

@@ -277,6 +277,8 @@ terminate() {
   if is_running "$pid"; then kill "-$1" "$pid" 2>/dev/null; fi
   while is_running "$pid"; do
     if [ "$SECONDS" -ge "$deadline" ]; then kill -KILL "$pid" 2>/dev/null; fi
+    # wrk misses a SIGINT until it has started all its threads.
+    if [[ $tool == wrk && $1 == INT ]] && ! kill -INT "$pid" 2>/dev/null; then break; fi
     sleep 0.05
   done
   wait "$pid"
@@ -361,7 +363,7 @@ stop_workers() {
   worker_pids=()
 }
 
-# On SIGINT both tools stop, and the script deletes its queues. A second SIGINT would prevent that,
+# On SIGINT both tools stop, and the script deletes its queues. In k6 a second SIGINT would prevent that,
 # so the tool runs in its own session, where Ctrl-C reaches it only through clean_up.
 exec_tool() {
   export QUEEN_TOKEN=$token

@@ -367,7 +367,9 @@ fn interrupt_deletes_queues() {
     let broker = BrokerBuilder::any().start();
     // k6 creates two queues during setup, so more of them show that the load has begun.
     let calls = ["wrk", "request_route", "--queues", "5", "--broker", env!("CARGO_BIN_EXE_queen")];
-    for arguments in [&["wrk", "pop"][..], &["k6", "request_reply"], &calls] {
+    // wrk ignores SIGINT while it declares these queues.
+    let starting = ["wrk", "push", "--queues", "500"];
+    for arguments in [&["wrk", "pop"][..], &starting, &["k6", "request_reply"], &calls] {
         let child = spawn_launcher(&[arguments, &["--url", &broker.url()]].concat());
         eventually_within(Duration::from_secs(200), "the load begins", || queue_count(&broker) > 4);
         interrupt(child, Signal::INT);

@@ -5,6 +5,7 @@ package.path = debug.getinfo(1, "S").source:match("^@(.-)[^/]*$") .. "?.lua;" ..
 
 local broker = require("broker")
 local checks = require("checks")
+local ffi = require("ffi")
 local wire = require("wire")
 
 local scenario = { checks = checks, wire = wire }
@@ -51,6 +52,13 @@ local function queue_names()
     table.insert(names, name)
   end
   return names
+end
+
+-- The launcher repeats SIGINT until wrk exits, which must not interrupt the deletion of the queues.
+local function ignore_interrupts()
+  local sigint, sig_ign = 2, 1
+  ffi.cdef("intptr_t signal(int number, intptr_t handler);")
+  ffi.C.signal(sigint, sig_ign)
 end
 
 local function prepare_queues(definition)
@@ -128,12 +136,16 @@ function scenario.define(definition)
   end
 
   function done(summary)
+    ignore_interrupts()
     if definition.note then
       io.write(definition.note, "\n")
     end
     local is_ok = checks.report(summary, definition.kinds)
     if not definition.calls_services then
-      call_or_exit(broker.delete, queue_names())
+      -- wrk does not wait for its last requests, so a shard that lags can create a queue again.
+      for _ = 1, 2 do
+        call_or_exit(broker.delete, queue_names())
+      end
     end
     if not is_ok then
       os.exit(1)

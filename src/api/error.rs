@@ -536,6 +536,7 @@ mod tests {
             option: "maxLength",
             limit: 2,
             backlog: None,
+            is_topic: false,
         };
         let bad = RequestError::bad_request("x");
         assert_response(bad, 400, "ephemeral_bad_request", None);

@@ -45,6 +45,9 @@ impl PartitionBacklog {
     }
 }
 
+const STORED_IN_TOPIC: &str = "The queue stores pushes for consumers although it has subscribers. If \
+    only the subscribers need them, push with \"publish\": true, or use policy dropOldest or a TTL.";
+
 /// Why a request failed. `Display` is the message sent to the client.
 ///
 /// The request has had no effect, unless the variant says that its outcome may be unknown.
@@ -62,10 +65,14 @@ pub enum RequestError {
     /// The push can succeed once messages have been consumed.
     #[error(
         "queue {queue:?} is full ({option} {limit}); retry after messages are consumed, or \
-         configure a larger {option}{}{}{}",
+         configure a larger {option}{}{}{}{}",
         if *.option == "maxSize" { "" } else { " (up to the broker's maximum)" },
         if *.option == "maxSize" || .backlog.is_some() { "" } else { ", policy dropOldest, a TTL or groupExpiresMs" },
-        .backlog.as_ref().map(|it| format!(". {} {}", it.cause(), it.remedy())).unwrap_or_default()
+        .backlog.as_ref().map(|it| format!(". {} {}", it.cause(), it.remedy())).unwrap_or_default(),
+        match (*.is_topic, .backlog.is_some()) {
+            (false, _) => String::new(),
+            (true, ends_sentence) => format!("{} {STORED_IN_TOPIC}", if ends_sentence { "" } else { "." }),
+        }
     )]
     QueueFull {
         queue: Arc<str>,
@@ -74,6 +81,8 @@ pub enum RequestError {
         limit: u64,
         /// The largest backlog in an ephemeral queue, if it is known.
         backlog: Option<Arc<PartitionBacklog>>,
+        /// Whether the pushes also go to subscribers.
+        is_topic: bool,
     },
     /// The push would exceed the limit even in an empty queue. Nothing is evicted for it.
     #[error(

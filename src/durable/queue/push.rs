@@ -243,7 +243,7 @@ impl Planner<'_> {
 
     pub(crate) fn queue_full(&self, key: QueueKey) -> RequestError {
         let (queue, limit) = (self.cache.queue(key).name.clone(), self.options(key).max_size);
-        RequestError::QueueFull { queue, option: "maxSize", limit, backlog: None }
+        RequestError::QueueFull { queue, option: "maxSize", limit, backlog: None, is_topic: false }
     }
 
     pub(crate) fn apply_pushes<'i>(

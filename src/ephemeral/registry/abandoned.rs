@@ -1,4 +1,5 @@
-//! Frees what clients have left behind, oldest first, when a tenant or the broker runs out of memory.
+//! Frees what a tenant's clients have left behind, oldest first, when that tenant runs out of memory.
+//! One tenant's shortage never costs another its messages.
 //!
 //! Shards list a queue when it has an abandoned cursor, or is implicit and still has messages after
 //! the idle time. A listing is only a hint: the queue is examined when its turn comes. It is then
@@ -8,9 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use super::{Pressure, QueueRegistry, SharedQueue, SharedTenant, lock};
+use super::{QueueRegistry, SharedQueue, SharedTenant, lock};
 use crate::types::Shortage;
-use queen_types::{MonoTime, TenantId, limits};
+use queen_types::{MonoTime, TenantId};
 
 /// A batch ends at this many queues or messages, or at this fraction of the payload bytes in use.
 const BATCH_QUEUES_MAX: usize = 32;
@@ -46,13 +47,10 @@ pub struct AbandonedQueues {
     next_log_us: [AtomicU64; 2],
 }
 
-/// One tenant, or `None` for the whole broker.
-type Scope = Option<TenantId>;
-
 #[derive(Debug, Default)]
 struct List {
-    /// Each queue is listed for its tenant and for the broker, by its time and generation.
-    queues: BTreeMap<(Scope, MonoTime, u64), Arc<SharedQueue>>,
+    /// By tenant, time and generation.
+    queues: BTreeMap<(TenantId, MonoTime, u64), Arc<SharedQueue>>,
     /// The time of each generation.
     times: BTreeMap<u64, MonoTime>,
 }
@@ -60,9 +58,7 @@ struct List {
 impl List {
     fn remove(&mut self, queue: &SharedQueue) {
         if let Some(since) = self.times.remove(&queue.generation()) {
-            for scope in [None, Some(queue.tenant().id())] {
-                self.queues.remove(&(scope, since, queue.generation()));
-            }
+            self.queues.remove(&(queue.tenant().id(), since, queue.generation()));
         }
     }
 }
@@ -77,9 +73,7 @@ impl AbandonedQueues {
         {
             list.remove(queue);
             list.times.insert(queue.generation(), since);
-            for scope in [None, Some(queue.tenant().id())] {
-                list.queues.insert((scope, since, queue.generation()), Arc::clone(queue));
-            }
+            list.queues.insert((queue.tenant().id(), since, queue.generation()), Arc::clone(queue));
         }
     }
 
@@ -87,9 +81,10 @@ impl AbandonedQueues {
         lock(&self.list).remove(queue);
     }
 
-    fn pop_oldest(&self, scope: Scope) -> Option<Arc<SharedQueue>> {
+    fn pop_oldest(&self, tenant: TenantId) -> Option<Arc<SharedQueue>> {
         let mut list = lock(&self.list);
-        let mut listed = list.queues.range((scope, MonoTime::ZERO, 0)..(scope, MonoTime::NEVER, 0));
+        let mut listed =
+            list.queues.range((tenant, MonoTime::ZERO, 0)..(tenant, MonoTime::NEVER, 0));
         let queue = Arc::clone(listed.next()?.1);
         list.remove(&queue);
         Some(queue)
@@ -127,23 +122,12 @@ impl QueueRegistry {
         &self.abandoned
     }
 
-    /// Returns the scope that uses more than three quarters of its overhead, or has no room for a
-    /// push of `bytes`.
-    fn shortage(&self, tenant: &SharedTenant, bytes: u64) -> Option<(Scope, Shortage)> {
-        let is_rejected = bytes > 0 && self.check_bytes(tenant, bytes).is_err();
-        // In a broker that is three quarters full, other tenants have shrunk this one's fair share.
-        let is_broker_short = !self.broker.fits(bytes.max(self.broker.used() / 3));
-        if self.overhead.pressure() == Some(Pressure::Severe)
-            || self.cursors() > limits::CURSORS_MAX / 4 * 3
-        {
-            Some((None, Shortage::Overhead))
-        } else if is_rejected && tenant.budget().fits(bytes) && is_broker_short {
-            Some((None, Shortage::Payload))
-        } else if tenant.overhead().pressure() == Some(Pressure::Severe) {
-            Some((Some(tenant.id()), Shortage::Overhead))
-        } else {
-            is_rejected.then_some((Some(tenant.id()), Shortage::Payload))
+    /// Whether the tenant is short of overhead, or has no room for a push of `bytes`.
+    fn shortage(&self, tenant: &SharedTenant, bytes: u64) -> Option<Shortage> {
+        if tenant.overhead().is_short(self.cursors()) {
+            return Some(Shortage::Overhead);
         }
+        (bytes > 0 && self.check_bytes(tenant, bytes).is_err()).then_some(Shortage::Payload)
     }
 
     /// Removes a batch of abandoned state, unless shards are still freeing the last. Returns the
@@ -155,11 +139,11 @@ impl QueueRegistry {
         rejected_bytes: u64,
     ) -> Option<Vec<Arc<SharedQueue>>> {
         let bytes = if self.can_ever_fit(tenant, rejected_bytes) { rejected_bytes } else { 0 };
-        let Some((scope, shortage)) = self.shortage(tenant, bytes) else {
+        let Some(shortage) = self.shortage(tenant, bytes) else {
             // Another shard has made room since the push was rejected.
             return (bytes > 0).then(Vec::new);
         };
-        let used_bytes = scope.map_or(self.broker.used(), |_| tenant.budget().used());
+        let used_bytes = tenant.budget().used();
         let (last, last_at) = &mut *lock(&self.abandoned.batch);
         let is_freeing = |queue: Arc<SharedQueue>| {
             let wait_ms = if queue.is_dead() { DELETION_WAIT_MS } else { CURSORS_WAIT_MS };
@@ -173,7 +157,7 @@ impl QueueRegistry {
         while batch.len() < BATCH_QUEUES_MAX
             && messages < BATCH_MESSAGES_MAX
             && bytes <= used_bytes / BATCH_BYTES_DIVISOR
-            && let Some(queue) = self.abandoned.pop_oldest(scope)
+            && let Some(queue) = self.abandoned.pop_oldest(tenant.id())
         {
             if !self.delete_if_abandoned(now, &queue) {
                 queue.report_shortage(now, shortage);
@@ -205,7 +189,7 @@ impl QueueRegistry {
         while deleted.len() < BATCH_QUEUES_MAX
             && kept.len() < EXAMINED_QUEUES_MAX
             && needs_room()
-            && let Some(queue) = self.abandoned.pop_oldest(Some(tenant.id()))
+            && let Some(queue) = self.abandoned.pop_oldest(tenant.id())
         {
             if self.delete_if_abandoned(now, &queue) {
                 deleted.push(queue);

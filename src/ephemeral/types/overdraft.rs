@@ -20,8 +20,8 @@ pub(crate) struct Amount {
 
 impl Amount {
     fn add(&mut self, push: StoredPush) {
-        self.messages += push.messages();
-        self.bytes += push.bytes;
+        self.messages += push.reserved.messages;
+        self.bytes += push.reserved.bytes;
     }
 }
 
@@ -51,14 +51,7 @@ pub(crate) struct StoredPush {
     /// The response to each request.
     pub(crate) pushed: Pushed,
     /// Includes the followers.
-    pub(crate) bytes: u64,
-}
-
-impl StoredPush {
-    /// Includes the followers.
-    fn messages(self) -> u64 {
-        u64::from(self.pushed.count) * self.request_id.requests() as u64
-    }
+    pub(crate) reserved: Amount,
 }
 
 /// The state of a queue's eviction, which all shards share. The lock is never held while messages are
@@ -126,8 +119,8 @@ impl Overdraft {
         let excess = excess();
         while let Some(&first) = state.pushes.front() {
             let later = Amount {
-                messages: state.total.messages - first.messages(),
-                bytes: state.total.bytes - first.bytes,
+                messages: state.total.messages - first.reserved.messages,
+                bytes: state.total.bytes - first.reserved.bytes,
             };
             if excess.messages > later.messages || excess.bytes > later.bytes {
                 break;
@@ -196,9 +189,10 @@ mod tests {
         let overdraft = Overdraft::new(queue);
         let add = |count| {
             let pushed = Pushed::without_ttl(count);
+            let reserved = Amount { messages: count.into(), bytes: 10 };
             overdraft.add(
                 MonoTime::ZERO,
-                StoredPush { request_id: RequestId::NONE, pushed, bytes: 10 },
+                StoredPush { request_id: RequestId::NONE, pushed, reserved },
                 Amount::default(),
             )
         };
@@ -219,8 +213,8 @@ mod tests {
     fn evicting() -> Overdraft {
         let queue = QueueRef { tenant: TenantId::DEFAULT, name: "q".into(), generation: 1 };
         let overdraft = Overdraft::new(queue);
-        let push =
-            StoredPush { request_id: RequestId::NONE, pushed: Pushed::without_ttl(1), bytes: 1 };
+        let (pushed, reserved) = (Pushed::without_ttl(1), Amount { messages: 1, bytes: 1 });
+        let push = StoredPush { request_id: RequestId::NONE, pushed, reserved };
         overdraft.add(MonoTime::ZERO, push, Amount::default());
         overdraft
     }

@@ -19,23 +19,27 @@ fn limit_queues(broker: &mut Broker, max_queues: u64) {
 #[test]
 fn shortage_deletes_only_the_empty_partitions_that_nobody_needs() {
     let reader = pop("q", Some("a"), QUEUE_MODE_GROUP);
-    for (reader, messages, is_kept) in [
-        (reader.clone(), 1, false),
-        (pop("q", None, QUEUE_MODE_GROUP), 1, false),
-        (Pop { batch: 1, ..reader.clone() }, 2, true),
-        (Pop { wait_ms: Some(60_000), ..reader }, 0, true),
-        (lease("q", None, QUEUE_MODE_GROUP), 1, true),
-        (lease("q", Some("a"), QUEUE_MODE_GROUP), 0, true),
-        (pop("q", Some("a"), "named"), 1, true),
-        (pop("q", None, "named"), 1, true),
+    for (reader, messages, groups_to_keep) in [
+        (reader.clone(), 1, u32::MAX),
+        (pop("q", None, QUEUE_MODE_GROUP), 1, u32::MAX),
+        (pop("q", None, "named"), 1, u32::MAX),
+        (Pop { batch: 1, ..reader.clone() }, 2, 1),
+        (Pop { wait_ms: Some(60_000), ..reader }, 0, 1),
+        (lease("q", None, QUEUE_MODE_GROUP), 1, 1),
+        (lease("q", Some("a"), QUEUE_MODE_GROUP), 0, 2),
+        (pop("q", Some("a"), "named"), 1, 2),
     ] {
-        for mut broker in brokers() {
+        for (mut broker, groups) in [1, 2].into_iter().flat_map(|it| brokers().zip([it; 3])) {
             broker.configure("q", "{}");
             broker.push("q", "a", small(messages)).unwrap();
             broker.submit(Command::Pop(reader.clone()));
             broker.sleep(10);
+            if groups == 2 {
+                broker.take(pop("q", None, "second"));
+            }
             broker.run_short_of_overhead();
-            assert_eq!(partitions(&broker, "q"), Some(is_kept.into()), "{reader:?}");
+            let is_kept = groups >= groups_to_keep;
+            assert_eq!(partitions(&broker, "q"), Some(is_kept.into()), "{groups} {reader:?}");
             broker.check();
         }
     }

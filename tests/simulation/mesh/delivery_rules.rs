@@ -137,6 +137,7 @@ fn slow_group_keeps_its_backlog_when_another_is_deleted() {
 fn skipped_count_outlasts_an_idle_partition() {
     for (mut broker, partition) in cases() {
         broker.configure("q", r#"{"maxLength":50,"policy":"dropOldest"}"#);
+        broker.take(pop("q", Some("a"), "live"));
         let quiet = pop("q", partition.and(Some("quiet")), "live");
         broker.take(quiet.clone());
         (0..2).for_each(|_| broker.push("q", "quiet", small(50)).unwrap());
@@ -149,7 +150,7 @@ fn skipped_count_outlasts_an_idle_partition() {
 
 /// Rule 7.
 #[test]
-fn declared_queue_keeps_a_quiet_partition_for_its_named_groups() {
+fn declared_queue_with_two_groups_keeps_a_quiet_partition() {
     let away = pop("q", Some("a"), "away");
     for (options, away, is_kept) in [
         (Some("{}"), away.clone(), true),
@@ -165,9 +166,12 @@ fn declared_queue_keeps_a_quiet_partition_for_its_named_groups() {
         for mut broker in brokers() {
             options.inspect(|options| broker.configure("q", options));
             broker.take(away.clone());
-            broker.sleep(4 * IDLE_MS);
+            for _ in 0..8 {
+                broker.take(pop("q", None, "live"));
+                broker.sleep(IDLE_MS / 2);
+            }
             broker.run_short_of_overhead();
-            assert_eq!(broker.mesh.registry.cursors(), usize::from(is_kept), "{options:?}");
+            assert_eq!(broker.backlog(away.group.as_str()).is_some(), is_kept, "{options:?}");
 
             broker.push("q", "a", small(10)).unwrap();
             broker.keep_reading(64_000);

@@ -20,6 +20,7 @@ mod joined_pushes;
 mod large_queues;
 mod late_groups;
 mod oversized_batches;
+mod partition_limit;
 mod presence;
 mod promises;
 mod quiescence;

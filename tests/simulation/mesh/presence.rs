@@ -118,7 +118,7 @@ fn group_that_acks_gives_way_only_where_loss_is_allowed() {
             for mut broker in brokers() {
                 broker.configure("q", options);
                 broker.take(lease("q", partition, "worker"));
-                broker.sleep(away_ms);
+                broker.keep_reading(away_ms);
                 assert_eq!(broker.stream("a").is_ok(), gives_way, "{options} {away_ms}");
                 let (pending, skipped) = broker.backlog("worker").unwrap();
                 assert_eq!(pending + skipped, if gives_way { 30_000 } else { 10_000 });
@@ -297,6 +297,7 @@ fn queues_that_must_stay_do_not_delay_a_refusal() {
 fn default_group_that_acks_keeps_its_idle_partition() {
     let mut broker = Broker::new(1, false, IDLE_MS);
     broker.configure("q", "{}");
+    broker.take(pop("q", Some("a"), "live"));
     broker.take(lease("q", Some("a"), queen_types::QUEUE_MODE_GROUP));
     broker.sleep(3 * IDLE_MS);
     assert!(broker.stream("a").is_err());
@@ -343,6 +344,30 @@ fn tenant_at_its_grant_loses_only_its_own_queues() {
         }
         assert_eq!(broker.length("25"), Some(1));
         assert!(broker.mesh.registry.peek(TENANT, "bystander").is_some());
+    }
+}
+
+#[test]
+fn other_tenants_never_make_room_in_a_quiet_one() {
+    for payloads in [large(100_000), vec![bytes::Bytes::new(); 1_000]] {
+        let mut broker = Broker::new(3, true, IDLE_MS);
+        broker.push("jobs", "a", small(100)).unwrap();
+        broker.sleep(2 * IDLE_MS);
+        for tenant in 90..99 {
+            if broker.mesh.registry.overhead().storage_fill() > 0.87 {
+                break;
+            }
+            broker.tenant = TenantId::from_u128(tenant);
+            (0..).find(|it: &u32| broker.push(&it.to_string(), "a", payloads.clone()).is_err());
+        }
+        // The quiet tenant is within its share, so its own commands delete nothing either.
+        broker.tenant = TENANT;
+        broker.sleep(IDLE_MS);
+        for _ in 0..10 {
+            broker.push("other", "a", small(1)).unwrap();
+            broker.sleep(20);
+        }
+        assert_eq!(broker.length("jobs"), Some(100));
     }
 }
 

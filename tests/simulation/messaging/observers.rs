@@ -114,3 +114,17 @@ fn subscriber_beside_an_observer_still_consumes_and_keeps_the_queue() {
     audience.wait(20_000);
     assert!(!listing(&audience).contains(QUEUE));
 }
+
+#[test]
+fn subscriber_consumes_nothing_of_a_declared_queue() {
+    let mut audience = Audience::new(Cluster::new(1, Shape::new(2, 2)));
+    let node = owner(&audience);
+    audience.command(node, Command::Configure(Box::new(read_declaration(QUEUE, "{}").unwrap())));
+    let session = audience.connect(Node { broker: 1 - node.broker, shard: 1 });
+    let subscriber = audience.subscribe(session, QUEUE, 1_000);
+    audience.settle();
+    (0..10).for_each(|_| audience.push(node, QUEUE, Some("a")));
+    audience.wait(61_000);
+    assert_eq!(audience.subscribers[subscriber].messages().len(), 10);
+    assert!(listing(&audience).contains("depth: 10"));
+}

@@ -110,33 +110,40 @@ impl Model {
         let watched = self.waiters.iter().any(|waiter| {
             waiter.queue_id == queue.queue_id && waiter.partition.as_ref() == Some(&ring.partition)
         });
-        let mut groups = queue.groups.iter().zip(&ring.is_held);
-        let has_named_group =
-            (0..ring.is_held.len()).any(|it| ring.is_held[it] && !queue.is_default(it));
-        let is_kept = groups.any(|(group, &holds)| holds && group.uses_acks && !group.holds_all);
         let is_lossy = queue.options.policy == Policy::DropOldest || queue.options.ttl_ms.is_some();
+        let is_shared = queue.live_groups().count() > 1;
+        let is_kept = is_held_for_acks(queue, ring) || (!is_lossy && is_promised(queue, ring));
         self.config.idle_ms > 0
-            && !is_kept
-            && (is_lossy || !is_promised(queue, ring))
+            && !(is_shared && is_kept)
             && ring.is_empty()
             && !watched
             && (ring.touched.after_ms(self.config.idle_ms) <= self.now
-                || (self.is_short && !has_named_group))
+                || (self.is_short && !(is_shared && is_held_by_name(queue, ring))))
     }
 
+    /// A ring that was kept for a group may outlast the queue's second group by an idle period.
     pub(crate) fn must_collect_ring(&self, queue: &Queue, ring: &Ring) -> bool {
         let since = queue.last_use.max(ring.busy);
+        let was_shared = queue.groups.len() > 1;
         self.may_collect_ring(queue, ring)
-            && !is_promised(queue, ring)
+            && !(was_shared && (is_held_for_acks(queue, ring) || is_promised(queue, ring)))
             && since.after_ms(self.config.idle_ms) <= self.now
     }
 }
 
-/// Whether a named group of a declared queue holds the ring only by its name.
-fn is_promised(queue: &Queue, ring: &Ring) -> bool {
+fn is_held_for_acks(queue: &Queue, ring: &Ring) -> bool {
+    let mut groups = queue.groups.iter().zip(&ring.is_held);
+    groups.any(|(group, &holds)| holds && group.uses_acks && !group.holds_all)
+}
+
+/// Whether a named group holds the ring only by its name.
+fn is_held_by_name(queue: &Queue, ring: &Ring) -> bool {
     let mut holders = (0..ring.is_held.len()).filter(|&group| ring.is_held[group]);
-    queue.tier == Tier::Declared
-        && holders.any(|group| !queue.is_default(group) && !queue.groups[group].holds_all)
+    holders.any(|group| !queue.is_default(group) && !queue.groups[group].holds_all)
+}
+
+fn is_promised(queue: &Queue, ring: &Ring) -> bool {
+    queue.tier == Tier::Declared && is_held_by_name(queue, ring)
 }
 
 /// Expires messages at their TTL. Unread and pending messages count as skipped now; leased ones are

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use super::{DEAD, KEPT, SharedQueue};
+use crate::types::Tier;
 use queen_types::MonoTime;
 
 const ATTACHED: u8 = 1;
@@ -43,9 +44,8 @@ impl Attachment {
         self.set_flag(FORWARDS_PUSHES, forwards);
     }
 
-    /// Sets whether a forwarded push counts as consumed, so that without a consumer group its messages
-    /// only linger. That also exempts the queue from `queueExpiresMs`, and its partitions from early
-    /// collection.
+    /// Sets whether subscribers exempt the queue from `queueExpiresMs`. In an implicit queue, a
+    /// forwarded push then counts as consumed, so that without a consumer group its messages only linger.
     pub fn set_has_subscribers(&self, has_subscribers: bool) {
         self.set_flag(HAS_SUBSCRIBERS, has_subscribers);
     }
@@ -107,6 +107,11 @@ impl SharedQueue {
 
     pub(crate) fn has_subscribers(&self) -> bool {
         self.has_flag(HAS_SUBSCRIBERS)
+    }
+
+    /// A declared queue keeps its pushes, because its consumers may not have popped since a restart.
+    pub(crate) fn is_consumed_by_subscribers(&self) -> bool {
+        self.has_subscribers() && self.configuration().tier != Tier::Declared
     }
 
     pub(crate) fn has_workers_or_subscribers(&self) -> bool {

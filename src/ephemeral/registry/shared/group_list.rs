@@ -54,6 +54,10 @@ impl SharedQueue {
         }
     }
 
+    pub(crate) fn has_second_group(&self) -> bool {
+        self.lock_groups().iter().filter(|group| !group.is_deleted()).nth(1).is_some()
+    }
+
     /// Whether there is no group, or only a default group that has never been deleted.
     pub(super) fn has_only_default_group(&self) -> bool {
         let is_original = |group: &SharedGroup| group.is_default() && group.serial() == 0;

@@ -168,6 +168,7 @@ impl Shard {
         self.overhead.update_ring(&local.shared, ring);
         self.registry.update_cursors(known, ring.cursors.len());
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
+        local.count_nonempty(ring);
         local.index_by_age(key, ring);
         for group in ring.cursors.awake_ids() {
             if seen < self.queues[queue].groups[group].version {

@@ -300,8 +300,8 @@ impl Shard {
         deleted > 0
     }
 
-    /// Removes some abandoned state if the tenant or the broker is short of overhead, or has just
-    /// rejected `bytes` of payloads. Returns whether a rejected push should be tried again.
+    /// Removes some of the tenant's abandoned state if it is short of overhead, or a push of `bytes`
+    /// has just been rejected. Returns whether a rejected push should be tried again.
     #[cold]
     pub(crate) fn free_memory(
         &mut self,

@@ -149,7 +149,7 @@ impl Shard {
         let ring = &self.rings[key];
         let touched = ring.touched;
         if self.collection_at(self.idle_since(event.now, touched)) <= event.now && ring.is_idle() {
-            if !self.is_kept_for_groups(event.now, key) {
+            if !self.is_kept_when_idle(event.now, key) {
                 self.collect_ring(event.now, key);
                 return Progress::Finished;
             }
@@ -368,7 +368,10 @@ impl Shard {
             && shortage_at >= self.collection_at(touched);
         if is_due && !is_examined && shared.length() > 0 {
             self.registry.abandoned().insert(self.collection_at(touched), shared);
-            self.memory_check.unfinished = Some(shared.tenant().id());
+            // A tenant's share shrinks as others grow, which alone must not cost it a queue.
+            if !self.overhead.has_tenancy {
+                self.memory_check.unfinished = Some(shared.tenant().id());
+            }
         }
         if self.queues[key].partitions.len() > 0 || !self.hibernate(event.now, key) {
             self.arm_queue(if is_due { event.now } else { touched }, key);

@@ -1,27 +1,45 @@
-//! Decides which idle rings (partitions) stay for their groups, and names such a group in the errors
-//! that they cause.
+//! Decides which empty rings (partitions) stay for their groups.
+//!
+//! Only its cursor records that a group has named a partition. Without that cursor, another reader
+//! could consume the partition's next message before the group returns. A queue's only group needs no
+//! such record, because a partition without cursors keeps its messages.
 
-use std::sync::Arc;
-
-use crate::registry::{EMPTY_PARTITIONS, PopMode};
+use crate::registry::{GroupScope, PopMode, SharedGroup, SharedQueue};
 use crate::shard::Shard;
 use crate::shard::keys::RingId;
 use crate::types::Tier;
-use queen_types::{MonoTime, RequestError, TenantId};
+use queen_types::MonoTime;
 
 /// A group that acks in more partitions than this probably uses each once.
 const ACKED_PARTITIONS_MAX: u32 = 4_096;
 
-/// A group with fewer partitions is unlikely to be the cause of an error.
-const HOLDER_PARTITIONS_MIN: u32 = 64;
+fn acks_in_few_partitions(group: &SharedGroup) -> bool {
+    group.mode() == PopMode::Ack && group.named_partitions() <= ACKED_PARTITIONS_MAX
+}
 
-pub(crate) const TOO_MANY_PARTITIONS: RequestError = RequestError::QuotaExceeded {
-    text: "the queue has reached its partition limit; use fewer partitions",
-};
+fn has_second_reader(queue: &SharedQueue) -> bool {
+    queue.is_consumed_by_subscribers() || queue.has_second_group()
+}
+
+/// Whether the group's empty partitions stay while memory is short, given a second reader.
+fn keeps_under_pressure(queue: &SharedQueue, group: &SharedGroup) -> bool {
+    group.scope() == GroupScope::Partitions
+        && (!group.is_default()
+            || acks_in_few_partitions(group)
+            || queue.is_consumed_by_subscribers())
+}
+
+/// Visits the groups whose empty partitions stay while memory is short.
+pub(super) fn for_each_keeper(queue: &SharedQueue, visit: impl FnMut(&SharedGroup)) {
+    if has_second_reader(queue) {
+        let groups = queue.lock_groups();
+        groups.iter().map(|it| &**it).filter(|it| keeps_under_pressure(queue, it)).for_each(visit);
+    }
+}
 
 impl Shard {
-    /// Whether an idle ring must stay, because only its cursor records that a group holds it.
-    pub(super) fn is_kept_for_groups(&mut self, now: MonoTime, key: RingId) -> bool {
+    /// Whether an empty ring must stay after its idle time.
+    pub(super) fn is_kept_when_idle(&mut self, now: MonoTime, key: RingId) -> bool {
         let rules = self.cursor_rules(now, self.rings[key].queue);
         let ring = &self.rings[key];
         let queue = &self.queues[ring.queue];
@@ -31,31 +49,16 @@ impl Shard {
             let is_promised = is_declared
                 && !group.shared.is_default()
                 && rules.abandoned_at(group, cursor) > now;
-            let acks = group.shared.mode() == PopMode::Ack
-                && group.shared.named_partitions() <= ACKED_PARTITIONS_MAX;
-            !group.holds_all() && (is_promised || acks)
-        })
+            !group.holds_all() && (is_promised || acks_in_few_partitions(&group.shared))
+        }) && has_second_reader(&queue.shared)
     }
 
-    /// Adds the queue's group with the most partitions to an error that partitions have caused.
-    #[cold]
-    pub(crate) fn name_holder(
-        &self,
-        tenant: TenantId,
-        queue: &str,
-        err: RequestError,
-    ) -> RequestError {
-        if let RequestError::QuotaExceeded { text } | RequestError::Unavailable { text } = err
-            && (err == TOO_MANY_PARTITIONS || text == EMPTY_PARTITIONS)
-            && let Some(queue) = self.registry.peek(tenant, queue)
-            && let Some(group) = (queue.lock_groups().iter())
-                .filter(|group| !group.is_deleted() && !group.is_default())
-                .max_by_key(|group| group.named_partitions())
-            && let partitions @ HOLDER_PARTITIONS_MIN.. = group.named_partitions()
-        {
-            let group = Arc::clone(group.name());
-            return RequestError::PartitionsHeld { limit: Box::new(err), group, partitions };
-        }
-        err
+    /// Whether an empty ring must stay although memory is short.
+    pub(super) fn is_kept_under_pressure(&self, key: RingId) -> bool {
+        let ring = &self.rings[key];
+        let queue = &self.queues[ring.queue];
+        let mut groups = ring.cursors.iter().map(|cursor| &queue.groups[cursor.id].shared);
+        groups.any(|group| keeps_under_pressure(&queue.shared, group))
+            && has_second_reader(&queue.shared)
     }
 }

@@ -4,9 +4,10 @@ pub(super) mod abandoned;
 mod cursor_rules;
 pub(super) mod deadlines;
 pub(super) mod expiry;
-pub(super) mod kept;
+mod kept;
 pub(super) mod left_partitions;
 pub(super) mod linger;
+mod partition_limit;
 pub(super) mod reclaim;
 pub(super) mod unused;
 

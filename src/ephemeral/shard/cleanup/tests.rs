@@ -33,12 +33,28 @@ fn pop(group: &str) -> Pop<'_> {
     }
 }
 
+fn push() -> Command<'static> {
+    Command::Push(Push {
+        queue: QueueName::new("q").unwrap(),
+        partition: PartitionName::new("a").unwrap(),
+        payloads: vec![Bytes::from_static(b"1")],
+        ttls_ms: Vec::new(),
+    })
+}
+
 impl Test {
-    fn new(options: &str) -> Test {
+    fn declared(options: &str) -> Test {
+        let mut test = Test::implicit();
+        test.call(Command::Configure(Box::new(read_declaration("q", options).unwrap())));
+        test
+    }
+
+    /// The queue takes 10 messages.
+    fn implicit() -> Test {
         let config = RegistryConfig {
             broker_bytes: 8 << 20,
             queue_bytes: 8 << 20,
-            queue_length: 1_000,
+            queue_length: 10,
             shards: 1,
             ..crate::registry::tests::config()
         };
@@ -51,9 +67,7 @@ impl Test {
             linger_ms: 60_000,
             implicit_idle_ms: IDLE_MS,
         };
-        let mut test = Test { shard: Shard::new(settings, registry), now: MonoTime::ZERO };
-        test.call(Command::Configure(Box::new(read_declaration("q", options).unwrap())));
-        test
+        Test { shard: Shard::new(settings, registry), now: MonoTime::ZERO }
     }
 
     fn call(&mut self, mut command: Command<'_>) -> Reply {
@@ -74,12 +88,7 @@ impl Test {
 
     /// Pushes a message and lets a second pass. Returns whether the push was accepted.
     fn push(&mut self) -> bool {
-        let reply = self.call(Command::Push(Push {
-            queue: QueueName::new("q").unwrap(),
-            partition: PartitionName::new("a").unwrap(),
-            payloads: vec![Bytes::from_static(b"1")],
-            ttls_ms: Vec::new(),
-        }));
+        let reply = self.call(push());
         self.now = self.now.after_ms(1_000);
         while self.shard.next_deadline().is_some_and(|at| at <= self.now) {
             self.shard.run_due(self.now, &mut Vec::new());
@@ -106,7 +115,7 @@ fn departed_visitors_add_no_work_to_pushes_evictions_and_expiry() {
     for options in
         [r#"{"maxLength":10,"policy":"dropOldest"}"#, r#"{"ttlMs":10000}"#, r#"{"ttlMs":0}"#]
     {
-        let mut test = Test::new(options);
+        let mut test = Test::declared(options);
         for number in 0..20 {
             let partition = PartitionName::new("a").ok().filter(|_| number % 2 == 0);
             test.call(Command::Pop(Pop { partition, ..pop(&number.to_string()) }));
@@ -132,7 +141,7 @@ fn departed_visitors_add_no_work_to_pushes_evictions_and_expiry() {
 
 #[test]
 fn partition_without_cursors_keeps_nothing_that_subscribers_have_received() {
-    let mut test = Test::new("{}");
+    let mut test = Test::implicit();
     assert!(test.push());
     let _subscriber = test.subscribe();
     assert!(test.push());
@@ -140,9 +149,18 @@ fn partition_without_cursors_keeps_nothing_that_subscribers_have_received() {
 }
 
 #[test]
+fn full_declared_topic_recommends_publishing() {
+    let mut test = Test::declared("{}");
+    let _subscriber = test.subscribe();
+    assert!((0..10).all(|_| test.push()));
+    let Reply::Rejected(err) = test.call(push()) else { panic!("the queue is not full") };
+    assert!(err.to_string().contains(r#""publish": true"#), "{err}");
+}
+
+#[test]
 fn transient_group_blocks_pushes_to_subscribers_only_for_the_idle_time() {
     for transient in [true, false] {
-        let mut test = Test::new(r#"{"maxLength":10}"#);
+        let mut test = Test::implicit();
         let _subscriber = test.subscribe();
         test.call(Command::Pop(Pop { transient, ..pop("tool") }));
         for second in 0..1_000 {

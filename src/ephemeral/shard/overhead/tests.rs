@@ -152,6 +152,15 @@ impl Test {
         self.shard.check();
     }
 
+    /// Has two groups pop new partitions of new queues, which are then kept, until a pop is rejected.
+    fn fill_with_partitions(&mut self, tenant: TenantId) -> (u64, RequestError) {
+        until_rejected(|number| {
+            let (name, partition) = ((number % 3).to_string(), number.to_string());
+            let pop = pop(&partition, ["even", "odd"][number as usize % 2]);
+            self.pop(tenant, Pop { queue: QueueName::new(&name).unwrap(), ..pop })
+        })
+    }
+
     fn overhead_of(&self, tenant: TenantId) -> u64 {
         self.registry.tenant(tenant).unwrap().overhead().used_bytes()
     }
@@ -160,7 +169,7 @@ impl Test {
 #[test]
 fn grant_limits_partitions() {
     let mut test = Test::new(true);
-    let (count, err) = until_rejected(|number| test.pop(SMALL, pop(&format!("p{number}"), "g")));
+    let (count, err) = test.fill_with_partitions(SMALL);
     let RequestError::PartitionsHeld { limit, .. } = &err else { panic!("{err}") };
     assert!(matches!(**limit, RequestError::QuotaExceeded { .. }), "{err}");
     assert!(count > 1_000, "{count}");
@@ -171,11 +180,14 @@ fn grant_limits_partitions() {
 #[test]
 fn grant_limits_groups_whose_cursors_do_not_exist_yet() {
     let mut test = Test::new(true);
-    for number in 0..1_000 {
-        test.pop(SMALL, pop(&format!("p{number}"), "g")).unwrap();
+    for number in 0..900 {
+        test.push(SMALL, &format!("p{number}"), 1, 1).unwrap();
     }
-    let (_, err) = until_rejected(|number| test.pop(SMALL, pop("p0", &format!("g{number}"))));
-    assert!(matches!(err, RequestError::QuotaExceeded { .. }), "{err}");
+    let (groups, _) = until_rejected(|number| {
+        let group = format!("g{number}");
+        test.pop(SMALL, Pop { partition: None, batch: 0, ..pop("p0", &group) })
+    });
+    assert!((2..20).contains(&groups), "{groups}");
     test.advance(0);
     assert!(test.registry.overhead().used_bytes() < 3 * MIB);
 }
@@ -246,7 +258,7 @@ fn payload_bytes_are_shared_only_with_tenancy() {
 fn tenants_without_a_grant_share_the_overhead() {
     let mut test = Test::new(true);
     for (tenant, share) in [(FIRST, BROKER_BYTES / 2), (SECOND, BROKER_BYTES / 4)] {
-        let (_, err) = until_rejected(|number| test.pop(tenant, pop(&format!("p{number}"), "g")));
+        let (_, err) = test.fill_with_partitions(tenant);
         let RequestError::PartitionsHeld { limit, .. } = &err else { panic!("{err}") };
         assert!(matches!(**limit, RequestError::Unavailable { .. }), "{err}");
         assert!((share / 2..share).contains(&test.overhead_of(tenant)));

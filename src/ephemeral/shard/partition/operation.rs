@@ -1,6 +1,6 @@
 //! The arguments and results of operations on a ring (partition).
 
-use crate::types::{DropCounts, EffectiveOptions, GroupId, PushStamp};
+use crate::types::{Amount, DropCounts, EffectiveOptions, GroupId, PushStamp};
 use queen_types::PeerSlot;
 
 /// The subset of the queue options that ring operations need.
@@ -95,9 +95,23 @@ pub(crate) struct Changes {
     /// Number of messages whose quota must be released.
     pub(crate) released: u64,
     pub(crate) released_bytes: u64,
+    /// Messages of the current push that are stored without a reservation, and have yet to be released.
+    pub(crate) unreserved: Amount,
     pub(crate) dropped: DropCounts,
     /// Sequence numbers of the messages that started to linger.
     pub(crate) lingered: Vec<u64>,
     /// Groups for which messages became available again.
     pub(crate) redelivered: Vec<GroupId>,
+}
+
+impl Changes {
+    /// Leaves the quota that was never reserved out of what has to be released.
+    #[cold]
+    pub(crate) fn deduct_unreserved(&mut self) {
+        let unreserved = self.unreserved;
+        self.unreserved.messages = unreserved.messages.saturating_sub(self.released);
+        self.unreserved.bytes = unreserved.bytes.saturating_sub(self.released_bytes);
+        self.released = self.released.saturating_sub(unreserved.messages);
+        self.released_bytes = self.released_bytes.saturating_sub(unreserved.bytes);
+    }
 }

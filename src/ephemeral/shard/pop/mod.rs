@@ -257,6 +257,7 @@ impl Shard {
             self.check_cursors_fit(local, cursors as usize)?;
             // The first group is always admitted, so that a full broker can be drained.
             if local.groups.iter().any(|group| !group.is_deleted() && &**group.name() != name) {
+                self.check_cursor_limit(local, cursors)?;
                 local.shared.tenant().overhead().check_storage(cursors as i64 * CURSOR_BYTES)?;
             }
         }

@@ -192,7 +192,7 @@ impl Shard {
                 Ok(PushOutcome::Stored(pushed)) => Reply::Pushed(pushed),
                 Ok(PushOutcome::AwaitsEviction) => continue,
                 Err(err) => {
-                    let messages = first.needed.messages;
+                    let messages = first.needed.total.messages;
                     self.count_rejected(event.now, blocked.tenant, &blocked.name, messages, &err);
                     Reply::Rejected(err)
                 }
@@ -228,7 +228,7 @@ const TOO_MANY_PUSHES: RequestError =
     RequestError::Overloaded { text: "too many pushes are waiting for this queue; retry shortly" };
 
 fn memory_bytes(needed: &CapacityRequest) -> usize {
-    PUSH_BYTES + needed.messages as usize * MESSAGE_BYTES + needed.bytes as usize
+    PUSH_BYTES + needed.total.messages as usize * MESSAGE_BYTES + needed.total.bytes as usize
 }
 
 fn retry_time(now: MonoTime, needed: &CapacityRequest) -> MonoTime {

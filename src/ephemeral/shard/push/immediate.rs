@@ -7,18 +7,41 @@
 //! its deadline has passed. Wildcard pops (those that name no partition) may be parked on another
 //! shard. The message is then leased on their behalf and *offered* to that shard, which reports
 //! what it did with the lease.
+//!
+//! A message that is due on arrival leaves the queue in the event of its push, so it reserves no
+//! capacity. Even a brief reservation would make a concurrent push evict, or be rejected.
 
 use std::sync::Arc;
 
 use crate::shard::Shard;
 use crate::shard::event::Event;
-use crate::shard::keys::RingId;
+use crate::shard::keys::{QueueId, RingId};
 use crate::shard::long_poll::waiters::RingSelector;
 use crate::shard::partition::TakeParams;
-use crate::types::{AckStatus, Delivered, Popped, Reply, ShardMessage};
-use queen_types::limits;
+use crate::types::{AckStatus, Amount, Delivered, MessageTtl, Popped, Push, Reply, ShardMessage};
+use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, limits};
 
 impl Shard {
+    /// The part of a push that [`Self::finish_arrival`] will expire, unless a pop consumes it first.
+    #[inline]
+    pub(super) fn due_on_arrival(&self, now: MonoTime, queue: QueueId, push: &Push<'_>) -> Amount {
+        let queue_ttl_ms = self.options(queue).ttl_ms;
+        let mut due = Amount::default();
+        if push.ttls_ms.is_empty() && queue_ttl_ms.is_none_or(|ms| ms >= DEADLINE_RESOLUTION_MS) {
+            return due;
+        }
+        let pushed = self.last_push.next(now).time();
+        for (index, payload) in push.payloads.iter().enumerate() {
+            let ttl_ms =
+                push.ttls_ms.get(index).and_then(|&ms| self.registry.config().clamp_ttl(ms));
+            if MessageTtl::new(pushed, ttl_ms).deadline(pushed, queue_ttl_ms) <= pushed {
+                due.messages += 1;
+                due.bytes += payload.len() as u64;
+            }
+        }
+        due
+    }
+
     /// Completes a push of `count` messages to the ring in [`Shard::arriving`], whose local waiters
     /// have been served. Offers the messages to the home shard, expires those that are due, and
     /// returns the number that expired undelivered.
@@ -53,7 +76,10 @@ impl Shard {
         }
         self.arriving = None;
         let options = self.ring_options(queue);
-        self.with_ring(ring, |ring, changes| ring.expire_arrivals(count, options, changes)).value
+        let outcome =
+            self.with_ring(ring, |ring, changes| ring.expire_arrivals(count, options, changes));
+        debug_assert_eq!(self.changes.unreserved, Amount::default());
+        outcome.value
     }
 
     /// Gives offered messages to the wildcard pops that were parked before they were pushed.

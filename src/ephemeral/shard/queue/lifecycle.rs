@@ -12,13 +12,12 @@ use super::name_index::QueueKey;
 use crate::registry::{CURSOR_BYTES, DropCause, Hold, QueueRegistry, SharedQueue};
 use crate::routing;
 use crate::shard::cleanup::deadlines::DeadlineKind;
-use crate::shard::cleanup::kept::TOO_MANY_PARTITIONS;
 use crate::shard::cleanup::reclaim::CandidateId;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::{Changes, Ring, RingOptions, SlotState};
 use crate::shard::{QueueEvent, Shard};
-use crate::types::{DropCounts, GroupId, PushStamp, QueueRef};
+use crate::types::{Amount, DropCounts, GroupId, PushStamp, QueueRef};
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestError, TenantId, limits};
 
 /// The result of [`Shard::with_ring`].
@@ -327,9 +326,7 @@ impl Shard {
 
     pub(crate) fn check_partition_fits(&self, queue: QueueId) -> Result<(), RequestError> {
         let local = &self.queues[queue];
-        if local.partitions.len() >= limits::PARTITIONS_MAX {
-            return Err(TOO_MANY_PARTITIONS);
-        }
+        self.check_partition_limit(local)?;
         let cursors = local.wildcard_groups.len();
         local.shared.tenant().overhead().check_storage(cursors as i64 * CURSOR_BYTES)?;
         self.check_cursors_fit(local, cursors)
@@ -442,6 +439,7 @@ impl Shard {
         self.overhead.update_ring(&local.shared, ring);
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
         local.index_by_age(key, ring);
+        local.count_nonempty(ring);
         let has_window = local.has_window();
         let redelivered = std::mem::take(&mut changes.redelivered);
         if ring.cursors.has_losses {
@@ -530,6 +528,9 @@ impl Changes {
         shard_drops: &mut DropCounts,
     ) {
         if self.released > 0 {
+            if self.unreserved != Amount::default() {
+                self.deduct_unreserved();
+            }
             let bytes = std::mem::take(&mut self.released_bytes);
             queue.release(std::mem::take(&mut self.released), bytes);
             queue.tenant().budget().release(bytes);

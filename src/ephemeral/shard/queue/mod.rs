@@ -110,6 +110,8 @@ pub(crate) struct LocalQueue {
     /// `groupExpiresMs`, as it applies to single cursors.
     pub(crate) cursor_expiry: ExpiryPeriod,
     pub(crate) partitions: PartitionMap,
+    /// The number of rings with [`Ring::is_nonempty`].
+    pub(crate) nonempty_rings: u32,
     pub(crate) groups: PerGroup<QueueGroup>,
     /// The groups that hold all partitions, sorted. Only they have ready lists.
     pub(crate) wildcard_groups: SmallVec<GroupId, 8>,
@@ -174,6 +176,7 @@ impl LocalQueue {
             config_version,
             cursor_expiry: ExpiryPeriod::default(),
             partitions: PartitionMap::None,
+            nonempty_rings: 0,
             groups: PerGroup::new(),
             wildcard_groups: SmallVec::new(),
             group_index: None,
@@ -219,6 +222,14 @@ impl LocalQueue {
         if before != oldest {
             self.by_age.update(key, before, oldest);
         }
+    }
+
+    /// Updates `nonempty_rings` after an operation on a ring.
+    #[inline]
+    pub(crate) fn count_nonempty(&mut self, ring: &mut Ring) {
+        let was_nonempty = std::mem::replace(&mut ring.is_nonempty, ring.slots.live() > 0);
+        self.nonempty_rings =
+            self.nonempty_rings + u32::from(ring.is_nonempty) - u32::from(was_nonempty);
     }
 
     /// Returns the stamp and ring of the oldest local message, if it is known.

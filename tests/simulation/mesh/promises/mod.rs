@@ -203,8 +203,9 @@ impl Run {
         let ttls_ms = Vec::from_iter(numbers.clone().map(|_| {
             self.random.chance(self.ttl_percent).then(|| *self.random.pick(&[0, 30_000, 400_000]))
         }));
-        self.oracle.shortage.queue = self.oracle.unexpired() + count > QUEUE_MESSAGES;
-        self.oracle.shortage.broker = self.exceeds_broker(count);
+        let stored = ttls_ms.iter().filter(|&&it| it != Some(0)).count() as u64;
+        self.oracle.shortage.queue = self.oracle.unexpired() + stored > QUEUE_MESSAGES;
+        self.oracle.shortage.broker = self.exceeds_broker(stored);
         self.oracle.last_use = self.oracle.now;
         let result = self.call(Command::Push(Push {
             queue: name("q"),

@@ -322,12 +322,19 @@ impl Oracle {
         let is_abandoned = self.abandoned_at(group, room) <= self.now;
         let is_empty = room.is_some()
             && self.messages.values().all(|it| Some(it.room) != room || it.payload.is_unique());
+        // The other groups may have expired in the same event.
+        let is_gone = |it: &Group| it.pops.keys().all(|&room| self.has_expired(it, room));
+        let is_alone = self.groups.iter().all(|(&other, it)| other == name || is_gone(it));
         let is_promised = self.options.is_declared
             && name != QUEUE_MODE_GROUP
             && !is_abandoned
+            && !is_alone
             && !group.holds(None);
         let is_idle = is_empty && !is_promised && group.pops[&room].after_ms(IDLE_MS) <= self.now;
-        let is_dispensable = is_empty && name == QUEUE_MODE_GROUP && group.mode != Mode::Ack;
+        let is_dispensable = is_empty
+            && (is_alone
+                || group.holds(None)
+                || (name == QUEUE_MODE_GROUP && group.mode != Mode::Ack));
         let causes = [
             (self.has_expired(group, room), "cursor expired"),
             (self.shortage.overhead && is_abandoned, "cursor deleted for overhead"),

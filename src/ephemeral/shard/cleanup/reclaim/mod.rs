@@ -234,14 +234,10 @@ impl Shard {
     /// Collects a ring if it is empty, unless a client could lose a message by that.
     fn reclaim_ring(&mut self, now: MonoTime, key: RingId, steps: &mut usize) {
         self.sync_ring(key);
-        let is_kept = self.is_kept_for_groups(now, key);
+        let is_kept = self.is_kept_under_pressure(key);
         let ring = &self.rings[key];
         let queue = &self.queues[ring.queue];
         *steps = steps.saturating_sub(ring.cursors.len());
-        // With subscribers, a partition without cursors would not keep its next push.
-        let is_kept = is_kept
-            || ring.cursors.iter().any(|it| !queue.groups[it.id].shared.is_default())
-            || queue.shared.has_subscribers();
         let is_idle = ring.is_idle();
         let kept_bytes =
             if is_idle && is_kept { self.overhead.bytes_with_cursors(ring) } else { 0 };

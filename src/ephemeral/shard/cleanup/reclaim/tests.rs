@@ -220,14 +220,14 @@ fn partition_is_collected_although_its_queue_has_hibernated() {
 }
 
 #[test]
-fn partitions_of_a_queue_with_subscribers_are_kept() {
+fn partitions_of_an_implicit_queue_with_subscribers_are_kept() {
     let mut test = Test::new(false);
-    test.declare("replies");
     test.reply_in("a", QUEUE_MODE_GROUP).unwrap();
     let tenant = test.registry.tenant(test.tenant).unwrap();
     let home =
         &mut test.shards[usize::from(routing::owner(test.tenant, "replies", DEFAULT_PARTITION, 2))];
     let subscriber = home.attach(test.now, &tenant, "replies", &mut Vec::new()).unwrap();
+    subscriber.keep();
     for has_subscribers in [true, false] {
         subscriber.set_has_subscribers(has_subscribers);
         test.request(REQUESTS / 2);
@@ -239,13 +239,19 @@ fn partitions_of_a_queue_with_subscribers_are_kept() {
 fn error_names_empty_partitions_only_while_they_hold_the_memory() {
     for has_tenancy in [false, true] {
         let mut test = Test::new(has_tenancy);
-        let error = (0..).find_map(|it: u32| test.reply_in(&it.to_string(), "named").err());
+        // The limit of one queue comes first.
+        let error = (0..).find_map(|it: u32| {
+            let (queue, name) = ((it % 3).to_string(), it.to_string());
+            let partition = PartitionName::new(&name).ok();
+            let group = ["even", "odd"][it as usize % 2];
+            test.call(&queue, Command::Pop(Pop { partition, ..pop(&queue, group) })).err()
+        });
         assert!(error.unwrap().to_string().contains("empty partitions"));
 
         test.advance(IDLE_MS);
         // Deadlines are processed in slices.
         (0..100).for_each(|_| test.advance(1));
-        let error = (0..).find_map(|it: u32| test.push(&it.to_string(), 1_000).err());
+        let error = (0..).find_map(|it: u32| test.push(&format!("q{it}"), 1_000).err());
         assert!(error.unwrap().to_string().contains("consume messages"));
     }
 }

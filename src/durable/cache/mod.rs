@@ -16,6 +16,7 @@ mod dedup;
 mod discovery;
 mod evict;
 mod held_timers;
+mod immediate;
 mod invalidate;
 mod keys;
 mod ledger;

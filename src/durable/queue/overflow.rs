@@ -77,16 +77,25 @@ impl Planner<'_> {
         self.needs = needs;
     }
 
-    /// Expires the oldest messages of a `dropOldest` queue until its backlog is within `maxSize`.
+    /// Expires the oldest messages of a `dropOldest` queue until its backlog is within `maxSize`. Those
+    /// that were due on arrival do not count.
     pub(crate) fn trim_overflow(&mut self, queue: QueueKey) -> Plan<()> {
         let Some(max_size) = self.options(queue).overflow_size() else {
             return Ok(());
         };
         self.require_backlog(queue)?;
-        if self.cache.queue(queue).backlog > Some(max_size as i64) {
-            self.expire_due(queue)?;
+        if self.cache.queue(queue).backlog <= Some(max_size as i64) {
+            return Ok(());
         }
-        while self.cache.queue(queue).backlog > Some(max_size as i64) {
+        self.expire_due(queue)?;
+        let tick_us = self.settings.ttl_tick_us;
+        let tick = self.now_us / tick_us;
+        let immediate = self.cache.queue(queue).immediate.count(tick);
+        if immediate > 0 {
+            // That count may be too high, and is zero two ticks later.
+            self.schedule_check(queue, CheckSubject::Overflow, (tick + 2) * tick_us);
+        }
+        while self.cache.queue(queue).backlog > Some(max_size as i64 + immediate) {
             self.reserve_expiry_work(queue)?;
             self.index_heads(queue)?;
             let Some(&(indexed_us, id)) = self.cache.queue(queue).heads.first() else {

@@ -2,7 +2,7 @@
 # Installs from a local git URL with the commands of docs/operations/deployment.md, outside the checkout,
 # and makes a first call. The repository is a snapshot of the tracked files, with any uncommitted changes.
 #
-#   bash tests/install.sh [python] [npm] [rust] [broker]
+#   bash tests/install.sh [python] [npm] [pnpm] [yarn] [rust] [broker]
 #
 # By default, it runs all sections. `broker` makes a release build from scratch. The others use
 # target/debug/queen, or QUEEN_TEST_BROKER.
@@ -11,9 +11,9 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tuning/prerequisites.sh
 
 sections=("$@")
-[ $# -gt 0 ] || sections=(python npm rust broker)
+[ $# -gt 0 ] || sections=(python npm pnpm yarn rust broker)
 for section in "${sections[@]}"; do
-  [[ $section =~ ^(python|npm|rust|broker)$ ]] || { say "unknown section: $section" && exit 2; }
+  [[ $section =~ ^(python|npm|pnpm|yarn|rust|broker)$ ]] || { say "unknown section: $section" && exit 2; }
 done
 
 require_postgresql
@@ -34,12 +34,12 @@ create_repository() {
   git -C "$dir/$name" -c user.name=test -c user.email=test@example.com commit --quiet --no-gpg-sign -m snapshot
 }
 
-# run_documented TEXT: runs the command of the manual that contains TEXT.
+# run_documented TEXT [URL]: runs the command of the manual that contains TEXT.
 run_documented() {
   local command
   command=$(sed -n 's/^\$ \(.*GIT_URL.*\)/\1/p' "$checkout/docs/operations/deployment.md" | grep -F "$1")
   say "$command"
-  bash -ec "${command//GIT_URL/file://$dir/$name}"
+  bash -ec "${command//GIT_URL/${2:-file://$dir/$name}}"
 }
 
 # Sets `url`. The broker stops when the section's subshell exits.
@@ -68,11 +68,44 @@ install_python() {
   run_examples python
 }
 
-install_npm() {
+# new_project PACKAGE: starts a JavaScript project, with the latest release of a package manager.
+new_project() {
   require_node
+  npm install --loglevel=error --no-audit --no-fund --prefix "$PWD.tools" "$1@latest"
+  PATH=$PWD.tools/node_modules/.bin:$PATH
+  hash -r
   echo '{}' >package.json
-  run_documented "npm install"
+}
+
+check_node_modules() {
   [ -f "node_modules/queen-rpc/$(node -p 'require("./node_modules/queen-rpc/package.json").types')" ]
+  run_examples javascript
+}
+
+install_npm() {
+  new_project npm
+  run_documented "npm install"
+  npm ci
+  check_node_modules
+}
+
+install_pnpm() {
+  new_project pnpm
+  run_documented "pnpm add"
+  rm -r node_modules
+  pnpm install --frozen-lockfile
+  check_node_modules
+}
+
+install_yarn() {
+  new_project @yarnpkg/cli-dist
+  # Yarn takes no file URL, so git replaces this one.
+  local repository=https://127.0.0.1:1/queen.git
+  export GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=url.file://$dir/$name.insteadOf GIT_CONFIG_VALUE_0=$repository
+  export YARN_GLOBAL_FOLDER=$PWD.tools/cache
+  run_documented "yarn add" "$repository"
+  yarn install --immutable
+  export NODE_OPTIONS="--require $PWD/.pnp.cjs --experimental-loader $PWD/.pnp.loader.mjs --no-warnings"
   run_examples javascript
 }
 

@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Any
 from uuid import uuid4
 
+from ._block_exit import block_exit, watch_block
 from ._connection import LOCK_EXIT_TIMEOUT_S
 from ._http import API, RETRY_CODES, Request, name_text
 from ._lock_blocks import LockBlock
@@ -49,6 +50,7 @@ class Lock:
         self._expires_at = inf  # Counted from before the request, so it is never after the broker's time.
         self._is_used = self._has_ended = self._is_lost = self._has_cancelled_block = False
         self._block: asyncio.Task[Any] | None = None
+        self._extent: LockBlock | None = None
 
     @property
     def lost(self) -> bool:
@@ -77,11 +79,12 @@ class Lock:
                     raise self._lost_error()
 
     async def __aenter__(self) -> "Lock":
-        await self._enter()
+        await self._enter(watch_block(self))
         self._begin()
         self._block = asyncio.current_task()
         return self
 
+    @block_exit
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         self._end()
         # Python 3.10 does not count the cancellations of a task.
@@ -90,11 +93,13 @@ class Lock:
         if self._is_lost and (error is None or (is_only_canceller and isinstance(error, asyncio.CancelledError))):
             raise self._lost_error()
 
-    async def _enter(self) -> None:
+    async def _enter(self, get_open_block: Callable[[], object]) -> None:
+        """`get_open_block` returns None once the block has ended, even if `_leave` was never called."""
         if self._is_used:
             raise RuntimeError("a lock is for one block; call kv.lock again")
         self._http = self._get_connection().http
         self._is_used = True
+        self._get_open_block = get_open_block
         self._ended = asyncio.Event()
         self._acquired = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self._run())
@@ -111,8 +116,9 @@ class Lock:
         self._extent = LockBlock(self._name)
 
     def _end(self) -> None:
-        """Runs in the thread of the block, when that ends."""
-        self._extent.is_open = False
+        """Runs in the thread of the block, when that ends. After an interruption there, `_sleep` calls it."""
+        if self._extent:
+            self._extent.is_open = False
         self._is_lost = self.lost
         self._has_ended = True
 
@@ -210,7 +216,8 @@ class Lock:
                 failures += 1
         if self._block and not self._has_ended:
             self._has_cancelled_block = self._block.cancel()
-        await self._ended.wait()
+        while await self._sleep(self._ttl):
+            pass
 
     async def _renew(self, timeout: float) -> bool:
         sent_at = monotonic()
@@ -247,6 +254,9 @@ class Lock:
         """Returns False, without further delay, once the block has ended."""
         with suppress(asyncio.TimeoutError):
             await with_timeout(self._ended.wait(), seconds)
+        if not self._ended.is_set() and (self._has_ended or self._get_open_block() is None):
+            self._end()
+            self._stop()
         return not self._ended.is_set()
 
     def _request(self, op: str, **fields: int) -> Request:

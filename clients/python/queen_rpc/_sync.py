@@ -15,6 +15,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 import queen_rpc
 
+from ._block_exit import block_exit, watch_block
 from ._call_options import call_options
 from ._calls import TIMEOUT_S, BroadcastRequest, effective_timeout
 from ._handler import requires_concurrency
@@ -382,7 +383,8 @@ class SyncLock:
         try:
             # The last attempt can start at the end of the wait, and can need a renewal.
             limit = self._lock._wait + 2 * self._lock._timeout
-            self._loop.run(self._lock._enter(), None if limit == inf else limit, stalled_code="outcome_unknown")
+            entering = self._lock._enter(watch_block(self))
+            self._loop.run(entering, None if limit == inf else limit, stalled_code="outcome_unknown")
             self.token, self.slot = self._lock.token, self._lock.slot
             self._lock._begin()
             return self
@@ -390,6 +392,7 @@ class SyncLock:
             self._loop.run_close(self._lock._leave(), 0)
             raise
 
+    @block_exit
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         self._lock._end()
         self._loop.run_close(self._lock._leave(), self._lock._timeout)

@@ -237,7 +237,9 @@ export class Client {
   #onRejected(error) {
     this.#calls.failUnsent(error);
     const { code, message, status } = error;
-    const isFinal = (status === 401 || status === 403) && !this.#connection.canRenewToken;
+    // A handshake has no token.
+    const isOfToken = (status === 401 || status === 403) && !error.isOfHandshake;
+    const isFinal = isOfToken && !this.#connection.canRenewToken;
     if (!isFinal || !this.#stopRun || this.#isClosing) return;
     const remedy = "restart with a valid token, or use QUEEN_TOKEN_FILE to renew it";
     this.#runError = new QueenError(code, `${message}; ${remedy}`, { status });

@@ -67,7 +67,7 @@ export class Connection {
     onClosed: (session, error, unsentCalls) => this.#onClosed(session, error, unsentCalls),
   };
 
-  /** `onRejected` receives the error of a broker that rejects `connect`. */
+  /** `onRejected` receives the error of a broker that rejects the handshake or `connect`. */
   constructor(urls, { token, tenant, name, tls, shuffleUrls, ...callbacks }, onRejected) {
     this.brokers = [urls].flat().map(toBroker);
     if (!this.brokers.length) throw new TypeError("expected at least one URL");
@@ -212,7 +212,7 @@ export class Connection {
       } catch (error) {
         session?.retire();
         if (session?.hasTimedOut) this.#connectDurationMs = timeoutMs;
-        const isUnauthorized = error.status === 401 && settings === this.#settings;
+        const isUnauthorized = error.status === 401 && !error.isOfHandshake && settings === this.#settings;
         if (isUnauthorized) this.#tokens?.onRejected();
         if (isUnauthorized && !this.#isClosed) await this.#tokens?.refresh();
         // The next attempt has the new token.
@@ -221,7 +221,8 @@ export class Connection {
           return;
         }
         this.#skipBroker();
-        if (error.code === "unsupported_version") mismatch = error;
+        // Another URL may work.
+        if (error.code === "unsupported_version" || (error.isOfHandshake && isRefusal(error))) mismatch = error;
         else if (isRefusal(error)) return isUnauthorized ? (this.#tokens?.error ?? error) : error;
         if (remaining === 1) return mismatch ?? error;
       }

@@ -2,13 +2,17 @@
 // A `Consumer` belongs to the application, and has a `SessionMember` on each session.
 
 import { GapError, closedError, isRefusal } from "./errors.js";
-import { CREDIT, EMPTY_BODY, GAP, MESSAGE } from "./frames.js";
+import { CREDIT, EMPTY_BODY, GAP, MESSAGE, TTL } from "./frames.js";
 import { fromJson, toJson } from "./payloads.js";
+import { platform } from "./platform.js";
 import { Backoff, within } from "./timers.js";
 
 const SUBSCRIBER_BUFFER_MESSAGES = 512;
 // Credit for each message would cost a write for each message.
 const CREDIT_STEP = SUBSCRIBER_BUFFER_MESSAGES / 2;
+
+/** Whether an item of a feed is a gap, or a message that has expired. */
+const isMissing = (item) => item === GAP || (item?.expiresAt !== undefined && item.expiresAt < platform.now());
 
 /** A worker or subscriber. Subclasses define `joinFrame()`, `onData(frame)` and `leaveOp`. */
 export class SessionMember {
@@ -154,7 +158,9 @@ class Subscriber extends SessionMember {
   onData(frame) {
     if (frame.type === MESSAGE) {
       this.credit--;
-      this.consumer.receive(this, { text: frame.payloadText(), subject: frame.name() });
+      const { flags, id, value } = frame;
+      const expiresAt = flags & TTL ? id * 2 ** 32 + value + this.session.clock.offsetMs : undefined;
+      this.consumer.receive(this, { text: frame.payloadText(), subject: frame.name(), expiresAt });
     } else if (frame.type === GAP) {
       this.consumer.receive(this, GAP);
     }
@@ -225,9 +231,13 @@ export class Feed extends Consumer {
 
   #read = () => this.read();
 
-  /** Returns the next message or gap, if one has been received. */
+  /** Returns the next message or gap, if one has been received. Expired messages become a gap. */
   take() {
-    const item = this.#received.shift();
+    let item = this.#received.shift();
+    if (isMissing(item)) {
+      while (isMissing(this.#received[0])) this.#received.shift();
+      item = GAP;
+    }
     this.member?.replenish();
     return item;
   }

@@ -163,6 +163,7 @@ Object.assign(platform, {
   },
   readBytes: (buffer, start, end) => buffer.subarray(start, end),
   defer: process.nextTick,
+  now: () => performance.now(),
   variable: (name) => process.env[name] || undefined,
   defaultToken,
   onStopSignal,

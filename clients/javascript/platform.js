@@ -29,6 +29,8 @@ export const platform = {
   readBytes: (bytes, start, end) => bytes.slice(start, end),
   /** Runs `callback` after the promise callbacks that are ready, and before any I/O. */
   defer: (callback) => queueMicrotask(callback),
+  /** A time in milliseconds. The monotonic clock of a browser can stop while its device sleeps. */
+  now: () => Date.now(),
   /** Returns the value of an environment variable, unless it is empty. */
   variable: () => undefined,
   /** Returns the token that the environment provides, or a function that reads it. */

@@ -1,9 +1,11 @@
 // One WebSocket to one broker. docs/reference/sessions.md specifies the protocol.
 
+import { BrokerClock } from "./broker_clock.js";
 import { QueenError, brokerError, tooLargeError } from "./errors.js";
 import { CANCEL, FrameJoiner, FrameWriter, readFrames } from "./frames.js";
 import { parseJson } from "./payloads.js";
 import { platform } from "./platform.js";
+import { fetchRefusal, handshakeError } from "./refusal.js";
 
 const VERSION = 2;
 const LIBRARY = { library: "queen-javascript", libraryVersion: "0.8.0" };
@@ -48,6 +50,7 @@ export class Session {
   isDetached = false;
   /** Whether it has failed to connect in time. */
   hasTimedOut = false;
+  clock = new BrokerClock();
   /** Calls that have not been written. */
   #outbox = [];
   #dataFrames = new FrameWriter(() => this.#sendData());
@@ -91,7 +94,12 @@ export class Session {
     const connect = { op: "connect", id: this.#nextId(), version: VERSION, token, tenant };
     Object.assign(connect, LIBRARY, { name });
     if (platform.isBrowser) connect.browser = true;
-    this.#socket.onopen = () => this.writeControl(connect);
+    // Only a failed handshake needs an explanation.
+    let isRefusalHidden = platform.isBrowser;
+    this.#socket.onopen = () => {
+      isRefusalHidden = false;
+      this.writeControl(connect);
+    };
     this.connected = this.#resultOf(connect.id).then(
       ({ maxMessageBytes, detached = false }) => {
         if (!maxMessageBytes) throw new QueenError("unavailable", `${this.host} is not a broker`);
@@ -99,7 +107,11 @@ export class Session {
         this.isDetached = detached;
         this.#dataFrames.maxMessageBytes = maxMessageBytes;
       },
-      (error) => Promise.reject(connectError(this.host, error)),
+      async (error) => {
+        const refusal =
+          isRefusalHidden && !this.hasTimedOut && !this.#isRetired && (await fetchRefusal(url, timeoutMs));
+        throw refusal || connectError(this.host, error);
+      },
     );
   }
 
@@ -163,6 +175,7 @@ export class Session {
   writeControl(frame) {
     const [text, { maxMessageBytes }] = [JSON.stringify(frame), this.#dataFrames];
     if (!fits(text, maxMessageBytes)) throw tooLargeError("message", maxMessageBytes);
+    if (frame.op === "connect" || (frame.op === "ping" && frame.id)) this.clock.onRequest(frame.id);
     this.#send(text);
   }
 
@@ -273,6 +286,7 @@ export class Session {
   #onControl(frame) {
     switch (frame.op) {
       case "result":
+        if (frame.clockMs !== undefined) this.clock.onResult(frame.id, frame.clockMs);
         return this.#pending.get(frame.id)?.onResult(frame);
       case "ended":
         return this.#members.get(frame.member)?.onEnded(brokerError(frame));
@@ -346,7 +360,7 @@ export class Session {
     const { host } = this;
     const { rejection } = this.#socket;
     if (this.#isConnected) return new QueenError("outcome_unknown", `lost ${host}: ${reason}`);
-    if (rejection?.code) return brokerError(rejection);
+    if (rejection?.code) return handshakeError(rejection);
     const route = this.#proxy ? `, through the proxy ${this.#proxy.host}` : "";
     const message = `cannot connect to ${host}: ${rejection?.error ?? reason}${route}`;
     return new QueenError("unavailable", message);

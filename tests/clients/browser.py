@@ -86,6 +86,20 @@ SUBSCRIBE = """async () => {
   return (await subscription.next()).value;
 }"""
 
+# Once the marker has arrived, the broker has sent the prices. The stall outlasts any error in the estimate of its clock.
+STALL = """async () => {
+  const started = Date.now();
+  const prices = await client.subscribe("prices");
+  const options = { timeoutMs: 60_000 };
+  for (const price of [1, 2]) await client.publish("prices", price, { ...options, ttlMs: 0 });
+  await client.publish("prices", "lasting", options);
+  const marker = await client.subscribe("prices");
+  await client.publish("prices", "marker", options);
+  await marker.next();
+  for (const end = 2 * Date.now() - started + 150; Date.now() < end;);
+  return [await prices.next().catch((error) => error.code), (await prices.next()).value];
+}"""
+
 NEXT_CHANGE = """Promise.race([
   watch.next().then(({ value }) => [value.type, value.member.label]),
   new Promise((resolve) => setTimeout(resolve, 30_000)),
@@ -106,9 +120,21 @@ MISBEHAVE = """async () => {
 LABELS = "client.members('news', { timeoutMs: 60_000 }).then((all) => all.map(({ label }) => label))"
 SERVE_ERROR = "client.serve('refused', () => {}, { concurrency: 64 }).then(() => 'accepted', (error) => error.code)"
 REQUEST_ERROR = "client.request('refused', null, { timeoutMs: 1000 }).catch((error) => error.code)"
+# The page's own server stands for a proxy, whose `Host` the broker does not allow.
+PROXY_ERROR = """Promise.race([
+  new client.constructor(location.origin).subscribe("refused").catch((error) => error.code),
+  new Promise((resolve) => setTimeout(resolve, 30_000)),
+])"""
 
 
 class Files(SimpleHTTPRequestHandler):
+    def do_GET(self):
+        if not self.path.startswith("/api/"):
+            return super().do_GET()
+        self.send_response(403)
+        self.end_headers()
+        self.wfile.write(b'{"error":"not this host","code":"host_not_allowed"}')
+
     def log_message(self, *_):
         pass
 
@@ -177,6 +203,7 @@ def send(page, text):
 
 def check_allowed_origin():
     page = open_page("app.example", TOKEN)
+    assert page.evaluate(STALL) == ["gap", "lasting"]
     assert page.evaluate(REQUEST_REPLY)
     assert page.evaluate(BYTES)
     assert page.evaluate(CANCEL) == ["AbortError", "cancelled", "é"]
@@ -248,7 +275,8 @@ def check_frozen_and_hidden_pages():
 
 def check_refusals():
     assert open_page("app.example", "invalid").evaluate(SERVE_ERROR) == "unauthorized"
-    # A browser does not tell a page why a handshake failed.
+    assert open_page("app.example", TOKEN).evaluate(PROXY_ERROR) == "host_not_allowed"
+    # A page of another origin cannot read why a handshake failed.
     assert open_page("other.example", TOKEN).evaluate(REQUEST_ERROR) == "unavailable"
 
 

@@ -15,6 +15,7 @@ from ._calls import Caller, Publish, current_request
 from ._http import Http
 from ._isolation import Isolation
 from ._protocol import QueenError, fail, is_user_limit, log
+from ._refusal import HandshakeError
 from ._session import Session
 from ._timers import Backoff, wait_while, with_timeout
 from ._tokens import TokenSource
@@ -150,8 +151,8 @@ class Connection:
                 opened.append(session)
                 if not session.is_detached:
                     break
-            elif error.code == "unsupported_version":
-                mismatch = error
+            elif error.code == "unsupported_version" or isinstance(error, HandshakeError):
+                mismatch = error  # Another URL may work.
             elif error.code != "unavailable":
                 break
             self.urls.append(self.urls.pop(0))
@@ -168,7 +169,7 @@ class Connection:
                 fail(call.result, error)
             self.outbox.clear()
         self.last_error = error
-        if error and error.status in (401, 403):
+        if error and error.status in (401, 403) and not isinstance(error, HandshakeError):
             self.on_token_rejected(error)
 
     def on_token_rejected(self, error):
@@ -178,7 +179,7 @@ class Connection:
             self.should_close.set()
 
     async def open_session(self, timeout):
-        """Returns a session or an error: the broker's rejection of `connect`, or "unavailable"."""
+        """Returns a session or an error: the broker's rejection of the handshake or of `connect`, or "unavailable"."""
         # The previous token may still be valid, so a slow or failed function must not prevent its use.
         if self.tokens and not self.settings.token:
             await self.tokens.refresh()
@@ -193,6 +194,8 @@ class Connection:
                 raise ConnectionError("the broker is stopping")
         except Exception as error:  # Includes UnicodeError for an invalid host name.
             session.abort("cannot connect")
+            if isinstance(error, HandshakeError) and error.status < 500 and error.status not in (408, 429):
+                return None, error
             if isinstance(error, QueenError) and is_user_limit(error):
                 return None, error
             if isinstance(error, QueenError) and error.status in (400, 401, 403):
@@ -203,7 +206,7 @@ class Connection:
                 return (None, error) if session.token == self.settings.token else await self.open_session(timeout)
             if isinstance(error, asyncio.TimeoutError):
                 self.connect_duration_s = timeout
-            message = f"cannot connect to {session.host}: {error!r}"
+            message = f"cannot connect to {session.host}: {error if isinstance(error, QueenError) else repr(error)}"
             if session.proxy:
                 message += f", through the proxy {session.proxy.rpartition('@')[2]}"
             return None, QueenError("unavailable", message)

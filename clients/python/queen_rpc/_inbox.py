@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any
 
 from ._loop_thread import FORKED, REPORT_DELAY_S, SIGNAL_CHECK_INTERVAL_S, LoopThread
-from ._members import Subscription
+from ._members import Subscription, gap_error
 from ._protocol import GapError, QueenError
 
 # A switch between threads costs as much as dozens of items. Further items stay in the iterator, which limits
@@ -20,7 +20,15 @@ from ._protocol import GapError, QueenError
 READ_AHEAD_ITEMS = 256
 # The key of a gap that a reader has put back. It precedes all other items.
 RETURNED_GAP = -1
-TAKEN = object()
+
+# An item, and when it expires, if it does.
+Entry = tuple[Any, float | None]
+
+
+def is_missing(entry: Entry | None) -> bool:
+    """Whether it is a gap, or a message that has expired."""
+    item, expires_at = entry or (None, None)
+    return isinstance(item, GapError) or (expires_at is not None and expires_at < monotonic())
 
 
 class Inbox:
@@ -28,7 +36,7 @@ class Inbox:
 
     def __init__(self, loop: LoopThread, name: str, source: AsyncIterator[Any]) -> None:
         # By position. Unlike with a deque, `del` fails if another reader has taken the item.
-        self.items: dict[int, Any] = {}
+        self.items: dict[int, Entry] = {}
         self._start = 0  # No item has a lower position. Readers may set it back, which is harmless.
         self._end = 0
         self._loop = loop
@@ -43,16 +51,21 @@ class Inbox:
         self._waiters: set[threading.Lock] = set()
 
     def peek(self, deadline: float) -> tuple[int, Any]:
-        """Returns the first item with its key in `items`. Raises StopIteration at the end, or TimeoutError."""
+        """Returns the first item with its key in `items`. Raises StopIteration at the end, or TimeoutError.
+
+        A message that has expired is returned as a gap.
+        """
         self._loop.check_thread()
         # Usually the item follows the one found last. It is read first, because items arrive in order.
         items, position = self.items, self._start + 1
-        item = items.get(position, TAKEN)
-        is_first = item is not TAKEN and position - 1 not in items and RETURNED_GAP not in items
+        entry = items.get(position)
+        is_first = position - 1 not in items and RETURNED_GAP not in items
         # `current_error` makes a system call. The next search finds a fork that has bypassed Python's hooks.
-        if is_first and not self._loop.error:
+        if entry and is_first and not self._loop.error:
             self._start = position
-            return position, item
+            item, expires_at = entry
+            if not expires_at or monotonic() <= expires_at:
+                return position, item
         waiter = None
         has_waited = False
         try:
@@ -64,8 +77,8 @@ class Inbox:
                     raise StopIteration
                 # These precede the search, so that they also hold if that finds nothing.
                 has_ended, is_paused = self._has_ended, self._is_paused
-                if entry := self._first():
-                    return entry
+                if found := self._first():
+                    return found
                 if has_ended:
                     raise StopIteration
                 if not waiter or waiter not in self._waiters:
@@ -87,11 +100,15 @@ class Inbox:
 
     def _first(self) -> tuple[int, Any] | None:
         if gap := self.items.get(RETURNED_GAP):
-            return RETURNED_GAP, gap
+            return RETURNED_GAP, gap[0]
         for position in range(self._start, self._end):
-            if (item := self.items.get(position, TAKEN)) is not TAKEN:
+            if entry := self.items.get(position):
                 self._start = position
-                return position, item
+                if not is_missing(entry):
+                    return position, entry[0]
+                if not is_missing(self.items.get(position + 1)):
+                    return position, gap_error(self._name)
+                self.items.pop(position, None)  # The next entry stands for this one too.
         return None
 
     # The other methods run in the loop.
@@ -111,7 +128,8 @@ class Inbox:
         try:
             while len(self.items) < READ_AHEAD_ITEMS:
                 try:
-                    self._add(await anext(self._source))
+                    item = await anext(self._source)
+                    self._add(item, self._source._expires_at if isinstance(self._source, Subscription) else None)
                     self._add_waiting()
                 except StopAsyncIteration:
                     self._has_ended = True
@@ -129,9 +147,10 @@ class Inbox:
             self._end += len(messages)
             self._wake()
 
-    def _add(self, item: Any) -> None:
-        if not (isinstance(item, GapError) and isinstance(self.items.get(self._end - 1), GapError)):
-            self.items[self._end] = item
+    def _add(self, item: Any, expires_at: float | None = None) -> None:
+        last, _ = self.items.get(self._end - 1, (None, None))
+        if not (isinstance(item, GapError) and isinstance(last, GapError)):
+            self.items[self._end] = item, expires_at
             self._end += 1
             self._wake()
 

@@ -18,6 +18,7 @@ from ._protocol import (
     EMPTY_BODY,
     GAP,
     MESSAGE,
+    TTL,
     GapError,
     QueenError,
     clamp,
@@ -43,6 +44,10 @@ class Message(NamedTuple):
 
     payload: Any
     subject: str | None
+
+
+def gap_error(topic: str) -> GapError:
+    return GapError("gap", f"messages of {topic!r} may be missing")
 
 
 class SessionMember:
@@ -182,16 +187,18 @@ class Subscriber(SessionMember):
     def __init__(self, subscription, session, credit):
         super().__init__(subscription, session, {"credit": credit})
         self.credit = credit
+        self.clock = session.clock
 
     def raise_credit(self, credit):
         if credit - self.credit >= CREDIT_STEP and not self.is_leaving:
             self.give_credit(credit - self.credit)
             self.credit = credit
 
-    def on_data(self, kind, _id, _value, name, body):
+    def on_data(self, kind, id, value, name, body):
         if kind == MESSAGE:
             self.credit -= 1
-            self.consumer._receive(self, (body[2], name))
+            expires_at = (id * 2**32 + value) / 1000 + self.clock.offset_s if body[0] & TTL else None
+            self.consumer._receive(self, (body[2], name, expires_at))
         elif kind == GAP:
             self.consumer._receive(self, MISSING)
 
@@ -204,13 +211,15 @@ class Subscription(SessionConsumer):
     """An asynchronous iterator over published payloads, which ends once it is closed and drained.
 
     Where messages may be missing, iteration calls `on_gap`, or raises GapError if there is none.
+    That includes the messages that have expired before they are read.
     """
 
     def __init__(self, connection, fields, label=None, on_gap=None, with_subject=False):
         super().__init__(connection, fields, label)
         self._gap_callback = on_gap
         self._with_subject = with_subject
-        self._received = deque()  # Gaps, and pairs of an encoded payload and subject.
+        self._received = deque()  # Gaps, and tuples of an encoded payload, a subject, and any time of expiry.
+        self._expires_at = None  # Of the message that was taken last.
         self._read_ahead: Sized = ()  # The items that `SyncClient` has taken for its readers, which count as buffered.
         self._readable = asyncio.Event()
         # The latest subscriber, and the latest that is known to have started.
@@ -244,29 +253,39 @@ class Subscription(SessionConsumer):
         await self.close()
 
     def _take(self):
-        """A message that cannot be decoded counts as a gap."""
+        """A message that has expired or cannot be decoded counts as a gap."""
         if (item := self._received.popleft()) is MISSING:
-            return MISSING
+            return self._skip_missing()
+        text, subject, self._expires_at = item
+        if self._expires_at and self._expires_at < monotonic():
+            return self._skip_missing()
         try:
-            payload = decode(item[0])
-            return Message(payload, item[1].decode() or None) if self._with_subject else payload
+            payload = decode(text)
+            return Message(payload, subject.decode() or None) if self._with_subject else payload
         except (ValueError, RecursionError) as error:
             log.warning("cannot decode a message of %r: %r", self._fields["queue"], error)
             return MISSING
 
+    def _skip_missing(self):
+        """Merges the gaps and expired messages that follow a gap."""
+        received, now = self._received, monotonic()
+        while received and (received[0] is MISSING or (received[0][2] or now) < now):
+            received.popleft()
+        return MISSING
+
     def _take_waiting(self, limit):
-        """Returns up to `limit` messages that precede any gap. Gives no credit."""
+        """Returns up to `limit` messages that precede any gap, each with its time of expiry. Gives no credit."""
         items, received = [], self._received
         for _ in range(min(limit, len(received))):
             if (item := self._take()) is MISSING:
                 received.appendleft(MISSING)
                 break
-            items.append(item)
+            items.append((item, self._expires_at))
         return items
 
     async def _report_gap(self):
         if self._gap_callback is None:
-            raise GapError("gap", f"messages of {self._fields['queue']!r} may be missing")
+            raise gap_error(self._fields["queue"])
         try:
             if isawaitable(result := self._gap_callback()):
                 await result

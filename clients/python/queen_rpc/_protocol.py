@@ -22,6 +22,7 @@ from orjson import dumps
 from ._error_codes import ErrorCode
 
 VERSION = 2
+SESSION_PATH = "/api/v1/ephemeral/session"
 LIBRARY = {"library": "queen-python", "libraryVersion": "0.8.0"}
 # Type, flags, length of the name, id, member, value, and lengths of the headers and the payload.
 HEADER = Struct("<BBHIIIII")

@@ -8,9 +8,11 @@ from itertools import chain, repeat
 from time import time
 
 from orjson import dumps
-from picows import WSCloseCode, WSListener, WSMsgType, ws_connect
+from picows import WSCloseCode, WSInvalidStatusError, WSListener, WSMsgType, ws_connect
 
-from ._protocol import HEADER, LIBRARY, VERSION, QueenError, decode, error_of, fail, log
+from ._broker_clock import BrokerClock
+from ._protocol import HEADER, LIBRARY, SESSION_PATH, VERSION, QueenError, decode, error_of, fail, log
+from ._refusal import refusal_of
 from ._transport import open_socket, release_descriptor
 
 # Pings are also sent while input arrives, because those of the broker are behind that input.
@@ -54,6 +56,7 @@ class Session(WSListener):
         self.buffered_bytes = 0
         self.is_flush_scheduled = False
 
+        self.clock = BrokerClock()
         self.fragments = []
         self.is_text = False
         self.unanswered_pings = self.unread_space = 0
@@ -61,9 +64,9 @@ class Session(WSListener):
         self.running_at = time()
         self.probe = None  # The future of the ping that followed the last pause, until its result.
 
-    async def open(self, settings):
+    async def upgrade(self, settings):
         is_secure = self.url.scheme == "https"
-        path = self.url.path.rstrip("/") + "/api/v1/ephemeral/session"
+        path = self.url.path.rstrip("/") + SESSION_PATH
         await ws_connect(
             lambda: self,
             f"{'wss' if is_secure else 'ws'}://{self.url.netloc}{path}",
@@ -79,6 +82,12 @@ class Session(WSListener):
             # The alternative transports are no faster here, and replace the TLS code of asyncio.
             use_aiofastnet=False,
         )
+
+    async def open(self, settings):
+        try:
+            await self.upgrade(settings)
+        except WSInvalidStatusError as error:
+            raise await refusal_of(self.connection.http, self.url, error) or error from None
         frame = {"version": VERSION, "token": self.token, "tenant": settings.tenant}
         frame |= LIBRARY | {"name": settings.name}
         frame = {"op": "connect"} | {key: value for key, value in frame.items() if value}
@@ -118,6 +127,8 @@ class Session(WSListener):
         text = dumps(frame)
         self.make_room(len(text))
         if self.is_open:
+            if frame["op"] in ("connect", "ping"):
+                self.clock.on_request(frame["id"])
             self.transport.send(WSMsgType.TEXT, text)
 
     def send_data(self, kind, id, member, value, name, body):
@@ -237,6 +248,8 @@ class Session(WSListener):
         self.close_if_drained()
 
     def on_result(self, frame):
+        if "clockMs" in frame:
+            self.clock.on_result(frame["id"], frame["clockMs"])
         error = error_of(frame) if frame["status"] >= 400 else None
         if call := self.calls.get(frame["id"]):
             if error:

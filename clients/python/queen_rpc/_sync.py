@@ -463,7 +463,7 @@ class Feed(Generic[Item]):
                 try:
                     self._on_gap()
                 except BaseException:
-                    items[RETURNED_GAP] = item
+                    items[RETURNED_GAP] = item, None
                     raise
             else:
                 try:

@@ -16,11 +16,13 @@ use crate::session::{Registered, Session, Shared};
 use crate::transport::{Broker, Credentials};
 use crate::websocket::{self, Reader, Writer, malformed};
 use crate::{Error, control};
+use queen_wire::UNSUPPORTED_VERSION;
 
 /// See [`Turn`].
 const TURN_FRAMES: usize = 32;
 const TURN_BYTES: usize = 256 * 1024;
 const NORMAL_CLOSURE: u16 = 1000;
+const CONNECT_ID: u32 = 0;
 
 /// An event that the task of a session reports.
 pub(crate) enum Event {
@@ -51,13 +53,20 @@ impl Opened {
     }
 }
 
+pub(crate) enum OpenError {
+    /// The broker has refused the handshake, which has no token, or the version of the protocol.
+    /// Waiting would not help, but another URL may work.
+    Mismatch(Error),
+    Other(Error),
+}
+
 pub(crate) async fn open(
     broker: &Broker,
     credentials: &Credentials,
     name: Option<&str>,
-) -> Result<Opened, Error> {
-    fn failed(error: impl ToString) -> Error {
-        Error::Unavailable(error.to_string())
+) -> Result<Opened, OpenError> {
+    fn failed(error: impl ToString) -> OpenError {
+        OpenError::Other(Error::Unavailable(error.to_string()))
     }
     let shared = Arc::new(Shared::new());
     let stream = broker.connect().await.map_err(failed)?;
@@ -66,14 +75,19 @@ pub(crate) async fn open(
         move |payload| pinged.send(Outgoing::Message(OpCode::Control(Control::Pong), payload));
     let Credentials { token, tenant } = credentials;
     let url = broker.session_url();
-    let (mut reader, mut writer) =
+    let upgraded =
         websocket::open(stream, &url, tenant.as_deref(), on_ping).await.map_err(failed)?;
+    let (mut reader, mut writer) = upgraded.map_err(|error| match error {
+        Error::Rejected { .. } => OpenError::Mismatch(error),
+        _ => OpenError::Other(error),
+    })?;
 
     let version = queen_wire::VERSION;
     let connect = json!({
-        "op": "connect", "id": 0, "version": version, "token": token, "tenant": tenant,
+        "op": "connect", "id": CONNECT_ID, "version": version, "token": token, "tenant": tenant,
         "name": name, "library": "queen-rust", "libraryVersion": env!("CARGO_PKG_VERSION"),
     });
+    shared.state().clock.on_request(CONNECT_ID, Instant::now());
     outbox::write(&mut vec![Outgoing::control(&connect)], &mut writer).await.map_err(failed)?;
     writer.flush().await.map_err(failed)?;
     reader.next_message().await.map_err(failed)?;
@@ -85,7 +99,12 @@ pub(crate) async fn open(
     let result = frames.into_iter().find(|frame| frame.op == "result");
     let result = result.ok_or_else(|| failed(malformed()))?;
     let is_detached = result.detached;
-    shared.state().outbox.max_message_bytes = result.into_connected()?;
+    shared.read_clock(&result);
+    let max_message_bytes = result.into_connected().map_err(|error| match error.code() {
+        UNSUPPORTED_VERSION => OpenError::Mismatch(error),
+        _ => OpenError::Other(error),
+    })?;
+    shared.state().outbox.max_message_bytes = max_message_bytes;
     Ok(Opened { shared, reader, writer, is_detached })
 }
 
@@ -167,6 +186,7 @@ impl Connection {
     }
 
     fn handle_control(&self, frame: control::Frame<'_>) {
+        self.shared.read_clock(&frame);
         match (frame.op, frame.id) {
             ("result", Some(id)) if self.shared.state().heartbeat.on_result(id) => {
                 self.shared.has_output.notify_one();
@@ -205,7 +225,7 @@ impl Connection {
             if seconds_left.fetch_sub(1, Relaxed) == 0 {
                 return Err(io::Error::other("the broker does not respond"));
             }
-            self.shared.state().heartbeat.tick();
+            self.shared.state().tick();
             self.shared.has_output.notify_one();
             (self.on_event)(Event::Tick);
         }

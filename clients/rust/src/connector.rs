@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::sync::{broadcast, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::connection::{Event, Opened};
+use crate::connection::{Event, OpenError, Opened};
 use crate::error::is_overloaded;
 use crate::outbox::Outgoing;
 use crate::session::{Call, Session};
@@ -18,7 +18,6 @@ use crate::tokens::Renewal;
 use crate::transport::{Broker, Credentials, without_credentials};
 use crate::waiting_lists::{ServiceKey, Waiting};
 use crate::{Callback, Error, Options, connection};
-use queen_wire::UNSUPPORTED_VERSION;
 
 /// The limit for opening a session starts short, so that the next broker is tried soon.
 const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
@@ -248,12 +247,11 @@ impl Connector {
                     "it is not a member of its cluster".to_owned()
                 }
                 Ok(Ok(opened)) => return Ok(self.install(opened, &credentials)),
-                // During an upgrade, another broker may have the right version.
-                Ok(Err(error)) if error.code() == UNSUPPORTED_VERSION => {
-                    mismatch.insert(error).to_string()
+                Ok(Err(OpenError::Mismatch(error))) => mismatch.insert(error).to_string(),
+                Ok(Err(OpenError::Other(error))) if error.code() == "user_limit_exceeded" => {
+                    return Err(error);
                 }
-                Ok(Err(error)) if error.code() == "user_limit_exceeded" => return Err(error),
-                Ok(Err(error @ Error::Rejected { status: 400..=403, .. })) => {
+                Ok(Err(OpenError::Other(error @ Error::Rejected { status: 400..=403, .. }))) => {
                     if let Some(renewal) = &self.renewal {
                         renewal.lock().await.on_rejected();
                     }
@@ -265,8 +263,8 @@ impl Connector {
                     }
                     error.to_string()
                 }
-                Ok(Err(Error::Unavailable(error))) => error,
-                Ok(Err(error)) => error.to_string(),
+                Ok(Err(OpenError::Other(Error::Unavailable(error)))) => error,
+                Ok(Err(OpenError::Other(error))) => error.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
             let url = broker.url.to_string();

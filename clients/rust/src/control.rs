@@ -15,6 +15,7 @@ pub(crate) struct Frame<'a> {
     pub(crate) member: u32,
     max_message_bytes: Option<usize>,
     pub(crate) detached: bool,
+    pub(crate) clock_ms: Option<u64>,
     status: u16,
     code: String,
     error: String,

@@ -22,10 +22,11 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
-    pub(crate) fn tick(&mut self) {
+    /// `id` is for the ping, if one is due.
+    pub(crate) fn tick(&mut self, id: u32) {
         self.ticks += 1;
         if self.ticks.is_multiple_of(PING_TICKS) {
-            self.ping.get_or_insert(0);
+            self.ping.get_or_insert(id);
         }
     }
 
@@ -63,7 +64,7 @@ mod tests {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let mut heartbeat = Heartbeat::default();
         let pings = [1, 2, 20, 40, 41].map(|seconds| {
-            heartbeat.tick();
+            heartbeat.tick(0);
             if heartbeat.has_paused(at(seconds)) {
                 heartbeat.start_probe(seconds as u32);
             }

@@ -26,6 +26,7 @@
 //! `docs/reference/sessions.md` the protocol.
 
 mod broadcast;
+mod broker_clock;
 mod call_options;
 mod connection;
 mod connector;
@@ -40,6 +41,7 @@ mod outbox;
 mod parent;
 mod payload;
 mod proxy;
+mod refusal;
 mod registration;
 mod serve_options;
 mod service;

@@ -15,13 +15,14 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::broker_clock::BrokerClock;
 use crate::call_options::{CallOptions, left_ms};
 use crate::data::{BROADCAST, CALL, CANCEL, CREDIT, Content, FAILURE, Frame, Header, OPTIONS};
 use crate::heartbeat::Heartbeat;
 use crate::outbox::{Outbox, Outgoing};
 use crate::parent::Cancellation;
 use crate::waiting_lists::{ServiceKey, Waiting, WaitingLists};
-use crate::{DURATION_MAX, Error};
+use crate::{DURATION_MAX, Error, control};
 
 /// For control frames. A broker needs up to 5 s to report a frozen peer.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,6 +86,7 @@ pub(crate) struct Shared {
 pub(crate) struct State {
     pub(crate) outbox: Outbox,
     pub(crate) heartbeat: Heartbeat,
+    pub(crate) clock: BrokerClock,
     last_id: u32,
     pending: HashMap<u32, Pending>,
     members: HashMap<u32, Registered>,
@@ -380,6 +382,12 @@ impl Shared {
         pending.waiter.end(Ok(frame));
     }
 
+    pub(crate) fn read_clock(&self, result: &control::Frame<'_>) {
+        if let Some((id, clock_ms)) = result.id.zip(result.clock_ms) {
+            self.state().clock.on_result(id, clock_ms, Instant::now());
+        }
+    }
+
     pub(crate) fn on_member_frame(&self, frame: Frame) {
         if let Some(deliver) = self.deliver_for(frame.header.member) {
             deliver(frame);
@@ -454,6 +462,11 @@ impl Shared {
 }
 
 impl State {
+    pub(crate) fn tick(&mut self) {
+        let id = self.next_id();
+        self.heartbeat.tick(id);
+    }
+
     /// Moves the frames of the next message into an empty batch.
     pub(crate) fn take_output(&mut self, batch: &mut Vec<Outgoing>) {
         if self.heartbeat.has_paused(SystemTime::now()) {
@@ -461,6 +474,7 @@ impl State {
             self.heartbeat.start_probe(id);
         }
         if let Some(id) = self.heartbeat.take_ping() {
+            self.clock.on_request(id, Instant::now());
             batch.push(Outgoing::control(&json!({"op": "ping", "id": id})));
         } else if !self.heartbeat.is_probing() {
             self.outbox.take(batch);

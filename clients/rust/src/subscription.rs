@@ -46,6 +46,7 @@ impl Subscription {
 
     /// Waits for the next event. Returns `None` once it is closed and drained. Cancel safe.
     ///
+    /// A message that has expired by then becomes an [`Event::Gap`].
     /// To get the publisher's subject, let `T` be a [`Message`](crate::Message).
     ///
     /// # Errors
@@ -55,10 +56,11 @@ impl Subscription {
     ///   trying, and reports a gap when it succeeds.
     pub async fn next<T: Decode>(&mut self) -> Option<Result<Event<T>, Error>> {
         loop {
-            let item = self.subscriber.feed().pop();
+            let now = Instant::now();
+            let item = self.subscriber.feed().pop(now);
             match item {
-                Some(Ok(Event::Message(content))) => {
-                    let received = Request::new(content, Instant::now());
+                Some(Ok(Event::Message(Delivery { content, .. }))) => {
+                    let received = Request::new(content, now);
                     return Some(received.and_then(T::decode).map(Event::Message));
                 }
                 Some(Ok(Event::Gap)) => return Some(Ok(Event::Gap)),
@@ -152,7 +154,9 @@ impl Consumer for Subscriber {
         }
     }
 
-    fn deliver(self: &Arc<Self>, attempt: u64, _: &Arc<Session>, frame: Frame) {
+    fn deliver(self: &Arc<Self>, attempt: u64, session: &Arc<Session>, frame: Frame) {
+        let expires_at =
+            frame.header.expiry_ms().and_then(|ms| session.0.state().clock.to_local(ms));
         let mut feed = self.feed();
         // The latest attempt can receive the same messages, and its gap covers the others.
         if attempt != feed.attempt {
@@ -162,7 +166,8 @@ impl Consumer for Subscriber {
         feed.confirm();
         if frame.header.kind == MESSAGE {
             feed.credit = feed.credit.saturating_sub(1);
-            feed.items.push_back(Ok(Event::Message(frame.content)));
+            feed.items
+                .push_back(Ok(Event::Message(Delivery { content: frame.content, expires_at })));
         } else {
             feed.push_gap();
         }
@@ -170,7 +175,21 @@ impl Consumer for Subscriber {
     }
 }
 
-type Item = Result<Event<Content>, Box<Error>>;
+struct Delivery {
+    content: Content,
+    expires_at: Option<Instant>,
+}
+
+type Item = Result<Event<Delivery>, Box<Error>>;
+
+/// Whether an item is a gap, or a message that has expired.
+fn is_missing(item: &Item, now: Instant) -> bool {
+    match item {
+        Ok(Event::Message(Delivery { expires_at, .. })) => expires_at.is_some_and(|at| at < now),
+        Ok(Event::Gap) => true,
+        Err(_) => false,
+    }
+}
 
 /// Joins the deliveries of successive attempts to subscribe, with gaps between them.
 #[derive(Default)]
@@ -203,8 +222,12 @@ impl Feed {
         }
     }
 
-    fn pop(&mut self) -> Option<Item> {
-        let item = self.items.pop_front()?;
+    fn pop(&mut self, now: Instant) -> Option<Item> {
+        let mut item = self.items.pop_front()?;
+        if is_missing(&item, now) {
+            while self.items.pop_front_if(|next| is_missing(next, now)).is_some() {}
+            item = Ok(Event::Gap);
+        }
         let free = BUFFERED_MESSAGES.saturating_sub(self.items.len() + self.credit);
         if free >= CREDIT_STEP
             && let Some(membership) = &self.membership

@@ -15,6 +15,7 @@ use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
 use crate::endpoint::Stream;
+use crate::{Error, refusal};
 
 const SILENCE_LIMIT_S: u32 = 6;
 const READ_BYTES: usize = 64 * 1024;
@@ -32,12 +33,13 @@ pub(crate) fn malformed() -> io::Error {
 }
 
 /// Performs the handshake. `on_ping` receives the payload of each ping, which a pong must repeat.
+/// The inner error is that of a response that refuses the handshake.
 pub(crate) async fn open(
     stream: Box<dyn Stream>,
     url: &str,
     tenant: Option<&str>,
     on_ping: impl Fn(Vec<u8>) + Send + 'static,
-) -> io::Result<(Reader, Writer)> {
+) -> io::Result<Result<(Reader, Writer), Error>> {
     let mut request = url.into_client_request().map_err(io::Error::other)?;
     // Send no `Authorization`: a broker that trusts `x-queen-tenant` could then reject `renew`.
     if let Some(tenant) = tenant.filter(|tenant| tenant.is_ascii()) {
@@ -68,9 +70,9 @@ pub(crate) async fn open(
     let status = response.status();
     let accept = response.headers().get("sec-websocket-accept");
     if status != 101 || accept.is_none_or(|accept| *accept != derive_accept_key(key.as_bytes())) {
-        return Err(io::Error::other(format!("the WebSocket handshake failed: HTTP {status}")));
+        return Ok(Err(reader.read_refusal(&response).await));
     }
-    Ok((reader, writer))
+    Ok(Ok((reader, writer)))
 }
 
 pub(crate) struct Reader {
@@ -87,6 +89,17 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
+    async fn read_refusal(&mut self, response: &Response) -> Error {
+        loop {
+            if let Some(error) = refusal::decode(response, &self.buffer[self.start..]) {
+                return error;
+            }
+            if self.fill().await.is_err() {
+                return refusal::unexpected(response);
+            }
+        }
+    }
+
     /// Starts the next message, once the previous one has been read. Returns whether it is text.
     pub(crate) async fn next_message(&mut self) -> io::Result<bool> {
         match self.next_frame().await? {

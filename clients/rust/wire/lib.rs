@@ -61,6 +61,24 @@ pub struct Lengths {
 }
 
 impl Header {
+    /// Sets when a `message` expires, on the broker's clock. `id` takes the high half.
+    #[inline]
+    #[must_use]
+    pub fn with_expiry_ms(self, clock_ms: u64) -> Header {
+        Header {
+            flags: self.flags | TTL,
+            id: (clock_ms >> 32) as u32,
+            value: clock_ms as u32,
+            ..self
+        }
+    }
+
+    /// The inverse of [`Self::with_expiry_ms`]. Returns `None` if the message has no TTL.
+    #[inline]
+    pub fn expiry_ms(self) -> Option<u64> {
+        (self.flags & TTL != 0).then_some((u64::from(self.id) << 32) | u64::from(self.value))
+    }
+
     #[inline]
     pub fn encode(self, lengths: Lengths) -> [u8; HEADER_BYTES] {
         let [name_low, name_high] = lengths.name_bytes.to_le_bytes();

@@ -24,7 +24,8 @@ pub struct Published {
     pub payload: Bytes,
     /// The subject of the publisher's token.
     pub subject: Option<Arc<str>>,
-    pub(super) expires_at: MonoTime,
+    /// [`MonoTime::NEVER`] if it has no TTL.
+    pub expires_at: MonoTime,
     /// Alive while an event stream has yet to write a large payload.
     pub(crate) event_payload: RefCell<Weak<EventPayload>>,
 }

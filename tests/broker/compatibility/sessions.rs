@@ -51,8 +51,10 @@ pub(super) fn control_frames(encodings: &mut Encodings) {
     };
     let failure = samples::<Failure>().remove(0).value;
     add("success", &|out| control::success(1, out));
-    add("connected", &|out| control::connected(Some(1), 2, false, out));
-    add("detached", &|out| control::connected(Some(1), 2, true, out));
+    let now = MonoTime::from_us(3_000);
+    add("pong", &|out| control::pong(1, now, out));
+    add("connected", &|out| control::connected(Some(1), now, 2, false, out));
+    add("detached", &|out| control::connected(Some(1), now, 2, true, out));
     add("failure", &|out| control::failure(None, &failure, out));
     add("ended", &|out| control::ended(1, &failure, out));
     add("reconnect", &|out| out.extend(control::RECONNECT.bytes()));
@@ -113,7 +115,13 @@ fn frames_of_the_broker(encodings: &mut Encodings) -> BTreeSet<u8> {
     data::for_caller(1, &CallerEvent::End, |frame| add("end", frame));
     add("cancel", data::cancel(1, 2));
     add("credit", data::credit(1, 2, 3));
-    add("message", data::message(1, Some("ada"), &"null".into()));
+    for (name, expires_at) in [
+        ("message", MonoTime::NEVER),
+        ("message with a TTL", MonoTime::ZERO.after_ms((2 << 32) + 3)),
+        ("message with a TTL of 0", MonoTime::ZERO),
+    ] {
+        add(name, data::message(1, Some("ada"), &"null".into(), expires_at, MonoTime::ZERO));
+    }
     add("gap", data::gap(1));
     kinds
 }

@@ -5,6 +5,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { spawn } from "node:child_process";
 import { EventEmitter, getEventListeners, on, once } from "node:events";
 import { createReadStream, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { createServer } from "node:http";
 import { createRequire } from "node:module";
 import { tmpdir } from "node:os";
 import { createInterface } from "node:readline";
@@ -288,6 +289,18 @@ const checks = {
       await assert.rejects(client.run(), { code: "unauthorized", message: /QUEEN_TOKEN_FILE/ });
       await assert.rejects(client.members("q"), { code: "closed" });
     });
+  },
+
+  async refusedHandshakeIsNotARejectionOfTheToken() {
+    const server = createServer((_, response) =>
+      response.writeHead(403, { connection: "close" }).end('{"error":"not this host","code":"host_not_allowed"}'),
+    );
+    await once(server.listen(0, "127.0.0.1"), "listening");
+    const client = new Client(`http://127.0.0.1:${server.address().port}`, { token: "fixed" });
+    const running = client.run();
+    for (const _ of [1, 2]) await assert.rejects(client.subscribe("q"), { code: "host_not_allowed" });
+    await Promise.all([client.close(), running]);
+    server.close();
   },
 
   async tokenFileIsReadAgainWhileRunContinues() {

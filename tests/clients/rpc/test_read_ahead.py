@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
@@ -98,7 +99,7 @@ def test_waiting_messages_share_a_switch(client, monkeypatch):
 def test_message_that_cannot_be_decoded_is_a_gap_in_its_place(client):
     async def add():
         for text in b"1", b"2", b"{", b"3":
-            news._source._add((text, b""))
+            news._source._add((text, b"", None))
 
     news = client.subscribe("news")
     client._loop.run(add())
@@ -106,6 +107,28 @@ def test_message_that_cannot_be_decoded_is_a_gap_in_its_place(client):
     with pytest.raises(GapError):
         news.next(LONG)
     assert news.next(LONG) == 3
+
+
+def test_messages_that_expire_after_they_were_read_ahead_become_a_gap(client, monkeypatch):
+    messages = [{"payload": number, "ttlMs": 600_000} for number in range(2000)]
+    messages[100] = {"payload": "lasting"}
+    news = client.subscribe("news")
+    client.http(
+        "POST", "/api/v1/ephemeral/push", {"queue": "news", "publish": True, "messages": messages}, timeout=LONG
+    )
+    assert news.next(LONG) == 0
+    eventually(lambda: len(news._inbox.items) >= 255)
+    for module in "_inbox", "_members":
+        monkeypatch.setattr(f"queen_rpc.{module}.monotonic", lambda: time.monotonic() + 1000)
+    client.publish("news", "last", ttl=3600, timeout=LONG)
+    received = []
+    while received[-1:] != ["last"]:
+        try:
+            received.append(news.next())
+        except GapError:
+            received.append("gap")
+    assert received[:2] == ["gap", "lasting"]
+    assert set(received[2:-1]) == {"gap"}
 
 
 def test_messages_that_were_read_ahead_count_as_buffered(client):

@@ -17,6 +17,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from inspect import getmembers, ismethod, signature
 from pathlib import Path
 from typing import get_args
@@ -92,6 +93,35 @@ def test_subscriptions_and_watches_are_context_managers(client, queen_url):
     with client.subscribe("news") as news, client.watch_members("news") as watch:
         pass
     assert [*news, *watch] == []
+
+
+@pytest.mark.parametrize("status", [401, 403])
+def test_refused_handshake_is_not_a_rejection_of_the_token(status):
+    class Refusal(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def do_GET(self):
+            self.send_response(status)
+            self.send_header("Content-Type", "application/json")
+            self.send_header("Connection", "close")
+            self.end_headers()
+            self.wfile.write(b'{"error":"not this host","code":"host_not_allowed"}')
+
+    async def main(url):
+        async with Client(url, token="fixed") as client:
+            running = asyncio.create_task(client.run())
+            for _ in range(2):
+                with pytest.raises(QueenError, match=r"^host_not_allowed: not this host$"):
+                    await asyncio.wait_for(client.subscribe("news"), LONG / 6)
+            assert not running.done()
+        await running
+
+    with HTTPServer(("127.0.0.1", 0), Refusal) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        try:
+            asyncio.run(main(f"http://127.0.0.1:{server.server_port}"))
+        finally:
+            server.shutdown()
 
 
 def test_serve_requires_concurrency(client):
@@ -321,7 +351,7 @@ def receive(client, subscription, items):
     async def add():
         missing = sys.modules["queen_rpc._members"].MISSING
         for item in items:
-            subscription._source._add(missing if item == "gap" else (b"%d" % item, b""))
+            subscription._source._add(missing if item == "gap" else (b"%d" % item, b"", None))
 
     client._loop.run(add())
 

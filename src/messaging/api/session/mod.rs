@@ -5,6 +5,7 @@ pub mod control;
 pub mod data;
 
 use queen_api::openapi::{Doc, Tag};
+use queen_types::MonoTime;
 
 pub const DOC: Doc = Doc {
     status: 101,
@@ -18,3 +19,9 @@ pub const DOC: Doc = Doc {
 /// A WebSocket message cannot be split into frames.
 #[derive(Debug, PartialEq, Eq)]
 pub struct MalformedMessage;
+
+/// Converts a time to the broker's clock, as frames show it.
+#[inline]
+fn clock_ms(time: MonoTime) -> u64 {
+    time.as_us() / 1_000
+}

@@ -47,6 +47,7 @@ impl UnfinishedTurn {
 /// Collects the frames of one turn in a session's socket.
 struct Turn<'a> {
     driver: &'a SessionDriver,
+    now: MonoTime,
     bytes: usize,
     messages: u32,
     /// The next message is large, and the response budget or an end user has no room for it.
@@ -54,8 +55,8 @@ struct Turn<'a> {
 }
 
 impl<'a> Turn<'a> {
-    fn new(driver: &'a SessionDriver) -> Turn<'a> {
-        Turn { driver, bytes: 0, messages: 0, lacks_memory: false }
+    fn new(driver: &'a SessionDriver, now: MonoTime) -> Turn<'a> {
+        Turn { driver, now, bytes: 0, messages: 0, lacks_memory: false }
     }
 
     /// Counts a message, unless there is no room for it. `is_charged` is asked only for a large one.
@@ -99,7 +100,8 @@ impl Sink for Turn<'_> {
         if !self.admit(message, || false) {
             return false;
         }
-        self.send(data::message(id, message.subject.as_deref(), &message.payload));
+        let Published { subject, payload, expires_at, .. } = message;
+        self.send(data::message(id, subject.as_deref(), payload, *expires_at, self.now));
         true
     }
 
@@ -177,7 +179,7 @@ impl Sessions {
         {
             let driver @ SessionDriver { socket, unfinished_turn, session, .. } =
                 &*all[slot as usize];
-            let mut turn = Turn::new(driver);
+            let mut turn = Turn::new(driver, now);
             match &driver.events {
                 None => messaging.deliver(now, slot, &mut turn),
                 Some(events) => turn = EventTurn { turn, events }.run(messaging, now, slot),

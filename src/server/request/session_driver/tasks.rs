@@ -329,9 +329,10 @@ fn connect(
     if let Some(quota) = &admission.quota {
         driver.socket.set_end_user(quota.resources());
     }
-    driver.input(|session, _, _| {
+    driver.input(|session, _, now| {
         session.sink.calls.set_tenant(tenant);
-        session.connect(id, admission, driver.connections.settings().max_body_bytes, is_detached);
+        let bytes_max = driver.connections.settings().max_body_bytes;
+        session.connect(now, id, admission, bytes_max, is_detached);
     });
     Ok(())
 }

@@ -194,6 +194,17 @@ impl FakeSession {
         }
     }
 
+    /// Skips other frames, and leaves the result to the caller.
+    pub(super) fn next_ping(&mut self) -> Value {
+        loop {
+            match self.frames.pop_front() {
+                Some(frame) if frame["op"] == "ping" => return frame,
+                Some(_) => {}
+                None => self.read_message().expect("a ping"),
+            }
+        }
+    }
+
     fn read_message(&mut self) -> Option<()> {
         let message = match self.socket.read() {
             Ok(message) if !message.is_close() => message,

@@ -371,6 +371,22 @@ fn other_tenants_never_make_room_in_a_quiet_one() {
     }
 }
 
+#[test]
+fn tenant_whose_share_has_shrunk_loses_nothing_by_reading() {
+    let mut broker = Broker::new(3, true, IDLE_MS);
+    let queues = Vec::from_iter((0..32).map(|it| format!("jobs.{it}")));
+    queues.iter().for_each(|queue| broker.push(queue, "a", small(1_000)).unwrap());
+    broker.sleep(2 * IDLE_MS);
+    broker.tenant = TenantId::from_u128(99);
+    (0..).find(|it: &u32| broker.push(&it.to_string(), "a", small(1_000)).is_err());
+    broker.tenant = TENANT;
+    for _ in 0..10 {
+        broker.sleep(20);
+        _ = broker.call(Command::Pop(pop("other", None, "worker")));
+    }
+    assert!(queues.iter().all(|queue| broker.length(queue) == Some(1_000)));
+}
+
 /// Every subscriber that returns within the idle time must get all messages since its last pop, once.
 #[test]
 fn subscribers_that_come_and_go_miss_nothing_and_leak_nothing() {

@@ -368,7 +368,7 @@ impl Shard {
             && shortage_at >= self.collection_at(touched);
         if is_due && !is_examined && shared.length() > 0 {
             self.registry.abandoned().insert(self.collection_at(touched), shared);
-            // A tenant's share shrinks as others grow, which alone must not cost it a queue.
+            // With tenancy, only a push makes room.
             if !self.overhead.has_tenancy {
                 self.memory_check.unfinished = Some(shared.tenant().id());
             }

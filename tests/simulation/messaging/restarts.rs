@@ -84,7 +84,7 @@ fn rolling_restart_gives_one_gap_for_each_join_and_two_for_each_move() {
     }
     let moves = stops.iter().chain(&joins).filter(|effect| effect.has_moved).count();
     let gaps: usize = audience.subscribers.iter().map(SubscriberRecord::gaps).sum();
-    println!("{TOPICS} topics, 3 restarts, {moves} moves: {gaps} gaps");
+    eprintln!("{TOPICS} topics, 3 restarts, {moves} moves: {gaps} gaps");
     for (effects, unmoved_gaps) in [(stops, 0..=0), (joins, 1..=1)] {
         for effect in effects {
             let expected = if effect.has_moved { &(1..=2) } else { &unmoved_gaps };

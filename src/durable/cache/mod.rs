@@ -43,6 +43,7 @@ pub(crate) use self::cursors::Signal;
 use self::dedup::DedupIndex;
 use self::discovery::Discoveries;
 pub(crate) use self::discovery::DiscoveryKey;
+use self::immediate::ImmediateMessages;
 pub(crate) use self::invalidate::QueueChange;
 pub(crate) use self::keys::{CursorRef, PartitionRef, QueueKey};
 pub(crate) use self::load::{JOB_CURSORS_MAX, JOB_LOADS_MAX, Load, LoadJob, Loaded};
@@ -75,6 +76,7 @@ pub(crate) struct Cache {
     pub(crate) next_id: i64,
     /// By `DueKind`: no row is due before this time, apart from those of a step in progress.
     pub(crate) next_due_us: [i64; 5],
+    pub(crate) immediate: ImmediateMessages,
     /// By `DueKind`.
     scan_starts: [ScanStart; 5],
     pub(crate) held_timers: held_timers::HeldTimers,

@@ -10,7 +10,6 @@ use hashbrown::{HashMap, HashSet};
 use roaring::RoaringTreemap;
 
 use super::DiscoveryKey;
-use super::immediate::ImmediateMessages;
 use super::ready::ReadySet;
 use crate::storage::{
     CheckSubject, CursorState, ExpiredOffsets, PartitionRow, QueueLoad, QueueName, QueueRow,
@@ -54,7 +53,6 @@ pub(crate) struct CachedQueue {
     pub(crate) due_checks: Option<Vec<CheckSubject>>,
     /// No message expires before this time, apart from those that `due_checks` covers.
     pub(crate) next_due_us: i64,
-    pub(crate) immediate: ImmediateMessages,
     /// Until this time, pops skip partitions with expired messages and leave them to the background
     /// job.
     pub(crate) pops_skip_until_us: i64,
@@ -116,7 +114,6 @@ impl CachedQueue {
             heads: BTreeSet::new(),
             due_checks: Some(Vec::new()),
             next_due_us: 0,
-            immediate: ImmediateMessages::default(),
             pops_skip_until_us: 0,
             subscribers: HashSet::new(),
             ready_at_us: HashMap::new(),

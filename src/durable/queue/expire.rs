@@ -73,10 +73,10 @@ impl Planner<'_> {
         let Some(due_us) = due_us(ttl, record, 0) else {
             return;
         };
-        if due_us <= self.now_us {
-            self.batch.has_immediate_messages = true;
-            let tick = self.now_us / self.settings.ttl_tick_us;
-            self.cache.queue_mut(partition.queue).immediate.add(tick);
+        self.batch.has_immediate_messages |= due_us <= self.now_us;
+        if due_us <= self.now_us && self.options(partition.queue).drop_oldest {
+            let queue_id = self.cache.queue(partition.queue).id();
+            self.cache.immediate.add(self.now_us / self.settings.ttl_tick_us, queue_id);
         }
         self.cache.queue_mut(partition.queue).note_due(due_us);
         if record.ttl_ms().is_some() && !self.options(partition.queue).has_message_ttl {

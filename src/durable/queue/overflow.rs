@@ -90,7 +90,8 @@ impl Planner<'_> {
         self.expire_due(queue)?;
         let tick_us = self.settings.ttl_tick_us;
         let tick = self.now_us / tick_us;
-        let immediate = self.cache.queue(queue).immediate.count(tick);
+        let queue_id = self.cache.queue(queue).id();
+        let immediate = self.cache.immediate.count(tick, queue_id);
         if immediate > 0 {
             // That count may be too high, and is zero two ticks later.
             self.schedule_check(queue, CheckSubject::Overflow, (tick + 2) * tick_us);

@@ -21,11 +21,13 @@ const TOO_MANY_PARTITIONS: RequestError = RequestError::QuotaExceeded {
     text: "the queue has reached its partition limit; use fewer partitions",
 };
 
-const PARTITIONS_USE_HALF: RequestError = RequestError::Unavailable {
-    text: "the queue's partitions and their groups may use only half of the memory for ephemeral \
-           queues; consume its messages, reuse partitions, or raise QUEEN_EPHEMERAL_MAX_BYTES or \
-           the tenant's maxBytes",
-};
+const HALF_OF_BROKER: &str = "the queue's partitions and their groups may use only half of the \
+    memory for ephemeral queues; consume its messages, reuse partitions, or raise \
+    QUEEN_EPHEMERAL_MAX_BYTES";
+
+const HALF_OF_GRANT: &str = "the queue's partitions and their groups may use only half of the \
+    memory that the tenant's grant allows; consume its messages, reuse partitions, or ask the \
+    operator to raise maxBytes";
 
 impl Shard {
     /// Fails if the queue may not have another partition.
@@ -62,7 +64,14 @@ impl Shard {
         let held = nonempty.min(shared.length()) + shared.waiters() + kept_cursors;
         let bytes = held.min(shared.partitions()) * bytes_with(wildcard_groups.len())
             + kept_cursors * CURSOR_BYTES as u64;
-        if bytes < limit_bytes { Ok(()) } else { Err(PARTITIONS_USE_HALF) }
+        let overhead = shared.tenant().overhead();
+        if bytes < limit_bytes {
+            Ok(())
+        } else if overhead.storage_max() == overhead.granted_bytes() {
+            Err(RequestError::QuotaExceeded { text: HALF_OF_GRANT })
+        } else {
+            Err(RequestError::Unavailable { text: HALF_OF_BROKER })
+        }
     }
 
     /// Adds the group that keeps the most partitions to an error that partitions have caused.
@@ -76,7 +85,7 @@ impl Shard {
         let is_about_partitions = matches!(
             err,
             RequestError::QuotaExceeded { text } | RequestError::Unavailable { text }
-                if text == EMPTY_PARTITIONS || err == TOO_MANY_PARTITIONS || err == PARTITIONS_USE_HALF
+                if err == TOO_MANY_PARTITIONS || [EMPTY_PARTITIONS, HALF_OF_BROKER, HALF_OF_GRANT].contains(&text)
         );
         let mut holder = None;
         if is_about_partitions && let Some(queue) = self.registry.peek(tenant, queue) {

@@ -33,7 +33,7 @@ fn overhead_mib(broker: &Broker) -> f64 {
 fn fill_overhead(broker: &Broker) -> Response {
     let mut client = client_of(broker, GREEDY);
     let mut pop = |number| {
-        client.get(&format!("/api/v1/ephemeral/pop?queue=q&partition=p{number}&group=g{number}"));
+        client.get(&format!("/api/v1/ephemeral/pop?queue=q&partition=p{number}&group=keeper"));
         client.get(&format!("/api/v1/ephemeral/pop?queue=q&group=g{number}"))
     };
     (0..1_000).map(&mut pop).find(|response| response.status != 200).expect("a rejection")

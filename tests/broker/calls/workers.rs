@@ -210,8 +210,7 @@ fn subscribers_and_plain_pushes_are_separate_from_calls(service: &Service<'_>) {
     queue.push(&[json!({"id": 1, "replyTo": "inbox", "data": "pushed"})]);
     (0..9).for_each(|_| service.assert_serves(&mut caller, &mut worker));
     assert_eq!(observer.payloads(reading, 1)[0]["data"], "pushed");
-    observer.skip_gaps();
-    observer.assert_idle();
+    observer.assert_only_gaps();
 }
 
 fn workers_of_one_session_are_separate(service: &Service<'_>) {

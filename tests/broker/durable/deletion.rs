@@ -13,8 +13,16 @@ const SETTINGS: [(&str, &str); 2] =
 const TOMBSTONES: &str = "ephemeral_queue_removed";
 
 /// Gauges that depend on the time or on the process, or are estimates.
-const VOLATILE_GAUGES: [&str; 7] =
-    ["process_", "_seconds", "connections", "_channel_", "_disk_", "database_", "_overhead_"];
+const VOLATILE_GAUGES: [&str; 8] = [
+    "_samples_",
+    "process_",
+    "_seconds",
+    "connections",
+    "_channel_",
+    "_disk_",
+    "database_",
+    "_overhead_",
+];
 
 /// The number of rows in each table, and the value of each gauge that is not zero.
 type Usage = BTreeMap<String, String>;

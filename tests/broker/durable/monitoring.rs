@@ -19,7 +19,7 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Two constants, and a gauge that is above zero for too short a time to be scraped reliably.
 /// The others are tested in `activity::attention`, `bounded::partitions` and `cluster::stalls`.
-const NOT_DRIVEN: [&str; 11] = [
+const NOT_DRIVEN: [&str; 12] = [
     "queen_dedup_cache_misses",
     "queen_queue_samples_missing",
     "queen_queue_sample_age_seconds",
@@ -30,6 +30,8 @@ const NOT_DRIVEN: [&str; 11] = [
     "queen_core_channel_overflow_frames",
     // Needs a short idle time; see `ephemeral::presence`.
     "queen_ephemeral_abandoned",
+    // Needs a slow consumer; see `activity`.
+    "queen_queue_recent_drops",
     // Needs a broken link; see `cluster::exclusion`.
     "queen_peer_unreachable",
     // Needs a CPU that is not allowed; see `server::pinning`.

@@ -60,20 +60,16 @@ fn used_partitions_never_fill_the_broker() {
 }
 
 #[test]
-fn partitions_of_a_named_group_fill_the_broker_visibly() {
+fn partitions_that_a_group_keeps_stop_only_their_queue() {
     let broker = small_broker();
     let mut client = broker.client();
+    broker.queue_named("replies").pop("partition=other&group=second");
     let error = (0..16_000).step_by(100).find_map(|first| {
         reply_in_partitions(&mut client, first..first + 100, "autoAck=true&group=g")
     });
-    let error = error.unwrap().expect(503);
-    let item = client.get("/api/v1/activity/attention").expect(200)["items"][0].take();
-    for text in [error, item].map(|it| it.to_string()) {
-        assert!(
-            text.contains("partitions hold the memory") && text.contains("without a group"),
-            "{text}"
-        );
-    }
+    let text = error.unwrap().expect(503).to_string();
+    assert!(text.contains("half of the memory") && text.contains("groupExpiresMs"), "{text}");
+    broker.queue("bystander").push(&vec![json!(1); 5_000]);
 }
 
 #[test]

@@ -51,8 +51,7 @@ fn every_operation_reaches_the_owner() {
     remote.configure(json!({"maxBytes": 1}));
     session.request(Frame::publish(&remote.name, 10)).expect_failure(429, "queue_full");
     session.unsubscribe(subscription);
-    session.skip_gaps();
-    session.assert_idle();
+    session.assert_only_gaps();
     subscriptions::unsubscribe_during_delivery(session, &remote_queue(first));
 }
 
@@ -71,8 +70,7 @@ fn subscription_follows_its_queue() {
         for (queue, subscription) in queues.iter().zip(subscriptions) {
             assert_resumes(session, subscription, queue);
         }
-        session.skip_gaps();
-        session.assert_idle();
+        session.assert_only_gaps();
     };
     let third = broker_on(database).start();
     check(&mut session, 3);
@@ -94,8 +92,7 @@ fn frozen_owner_delays_only_its_own_operations() {
     );
     session.expect_published([2]);
     assert_eq!(session.payloads(served, 1), [2]);
-    session.skip_gaps();
-    session.assert_idle();
+    session.assert_only_gaps();
     assert_eq!(session.outcome(1).name, "outcome_unknown");
     assert_resumes(&mut session, stalled, remote);
     signal(second.pid(), Signal::CONT);

@@ -77,8 +77,7 @@ pub(super) fn unsubscribe_during_delivery(mut session: Session, queue: &Queue) {
         assert!(session.unsubscribe(1).len() <= 1);
         session.expect_published([id]);
         assert_eq!(session.result(&json!(1))["status"], 200);
-        session.skip_gaps();
-        session.assert_idle();
+        session.assert_only_gaps();
     }
     session.add_credit(1, 5);
     assert!(session.unsubscribe(1).is_empty());

@@ -63,6 +63,5 @@ fn invalid_publishes_are_rejected(broker: &Broker, queue: &Queue) {
         let response = queue.post("/api/v1/ephemeral/push", &with(valid.clone(), fields));
         assert!(response.status >= 400 && response.text().contains(named), "{}", response.text());
     }
-    session.skip_gaps();
-    session.assert_idle();
+    session.assert_only_gaps();
 }

@@ -120,7 +120,7 @@ fn subscriber_starts_at_the_newest_message(broker: &Broker, queue: &Queue) {
 }
 
 fn subscriber_that_keeps_up_gets_no_gap(broker: &Broker, queue: &Queue) {
-    queue.configure(json!({"maxLength": 40}));
+    queue.configure(json!({"maxLength": 40, "policy": "dropOldest"}));
     let mut live = Subscriber::start(broker, queue, 0);
     let stalled = live.session.subscribe(&queue.name, json!({}));
     for batch in numbers(0..50).chunks(5) {
@@ -215,7 +215,6 @@ fn subscriber_with_credit_gets_every_brief_message(broker: &Broker, queue: &Queu
 }
 
 fn pushes_only_linger_until_there_is_a_group(broker: &Broker, queue: &Queue) {
-    queue.configure(json!({"maxLength": 4}));
     let mut subscriber = Subscriber::start(broker, queue, 99);
     for number in 0..12 {
         queue.push_to(&format!("p{}", number % 3), &[json!(number)]);
@@ -234,6 +233,7 @@ fn pushes_only_linger_until_there_is_a_group(broker: &Broker, queue: &Queue) {
 
     queue.pop("group=g&batch=99&autoAck=true");
     queue.push(&numbers(0..4));
+    queue.configure(json!({"maxLength": 4}));
     queue.try_push(None, &numbers(0..1)).assert_error(429, "queue_full");
 }
 

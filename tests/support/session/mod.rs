@@ -316,6 +316,11 @@ impl Session {
     #[track_caller]
     pub fn assert_idle(&mut self) {
         self.ping();
+        self.assert_all_read();
+    }
+
+    #[track_caller]
+    fn assert_all_read(&self) {
         assert!(
             self.controls.is_empty() && self.data.is_empty(),
             "unexpected frames: {:.2000}",

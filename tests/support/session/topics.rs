@@ -135,4 +135,12 @@ impl Session {
     pub fn skip_gaps(&mut self) {
         self.data.retain(|frame| frame.kind != GAP);
     }
+
+    /// Like `assert_idle`, after a change of the members, whose gaps can arrive at any time.
+    #[track_caller]
+    pub fn assert_only_gaps(&mut self) {
+        self.ping();
+        self.skip_gaps();
+        self.assert_all_read();
+    }
 }

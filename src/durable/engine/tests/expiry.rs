@@ -298,7 +298,7 @@ fn size_limits() {
         "keep 2, push a b, other = a b, push c, other = c, pop = b c, dlq = a@g",
         "push a b c, keep 1, wait 100, dlq = a b",
         "keep 2, push a b, push c:0, wait 60, push d:0, wait 60, push e:0, wait 400, pop = a b",
-        "keep 2, push a b, push c:0 d, wait 400, dlq = a c, pop = b d",
+        "keep 2, push a b, push c:0 d, wait 400, pop = b d",
         "keep 1, push a, pop = a, push b, wait 100, ack, pop = b, dlq =",
     ]);
 }

@@ -1,7 +1,7 @@
 //! Runs the broker binary as a child process on a free port.
 
 use std::collections::BTreeMap;
-use std::io::{ErrorKind, Read};
+use std::io::{BufRead, BufReader, ErrorKind, Read};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -271,12 +271,14 @@ pub fn free_port() -> u16 {
     }
 }
 
-fn collect(mut source: impl Read + Send + 'static, output: &Arc<Mutex<Vec<u8>>>) -> JoinHandle<()> {
+/// Appends whole lines, so that a test never takes the start of a long line for all of it.
+fn collect(source: impl Read + Send + 'static, output: &Arc<Mutex<Vec<u8>>>) -> JoinHandle<()> {
     let output = Arc::clone(output);
     thread::spawn(move || {
-        let mut chunk = [0; 4096];
-        while let Ok(count @ 1..) = source.read(&mut chunk) {
-            output.lock().unwrap().extend_from_slice(&chunk[..count]);
+        let mut source = BufReader::new(source);
+        let mut line = Vec::new();
+        while let Ok(1..) = source.read_until(b'\n', &mut line) {
+            output.lock().unwrap().append(&mut line);
         }
     })
 }

@@ -41,6 +41,7 @@ kind_of() {
   case $1 in
     */vendor/*) ;;
     *.sh | *.bash) echo shell ;;
+    tests/harness/*.py) echo python ;;
     tests/*.py | tests/*.js | tests/*.[cm]js | tests/*.ts | */test_*.py | */conftest.py | *.test.js | *.test.mjs) ;;
     *.py | *.pyi) echo python ;;
     loadtest/k6/*.js) echo k6 ;;

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from subprocess import check_call
 
-from broker import counted_broker
+from broker import CountedBroker
 from operations import OPERATIONS
 
 HERE = Path(__file__).resolve().parent
@@ -49,7 +49,7 @@ def main():
     for name in names:
         suffix = re.search(r"_(\d+)_shards$", name)
         shards = int(suffix[1]) if suffix else 1
-        with counted_broker(program, TARGET / f"instructions/{name}.callgrind", shards) as broker:
+        with CountedBroker(program, TARGET / f"instructions/{name}.callgrind", shards) as broker:
             instructions = OPERATIONS[name](broker)
         change = instructions / budget[name] - 1
         advice = "  lower the budget" if change < -TOLERANCE else ""

@@ -4,7 +4,7 @@ import base64
 import json
 from typing import Any
 
-from broker import wait_until
+from harness import TIMEOUT_S, wait_until
 from run import Run, expect
 
 from clients import Http, Requests, exchange
@@ -15,7 +15,11 @@ GROUP = "workers"
 
 def wait_for_database(run: Run) -> None:
     [client] = run.clients(1)
-    wait_until("PostgreSQL", lambda: b'"database":"connected"' in client.call(client.get("/health")))
+
+    def is_connected() -> bool:
+        return b'"database":"connected"' in client.call(client.get("/health"))
+
+    wait_until(is_connected, "PostgreSQL is connected", timeout_s=2 * TIMEOUT_S)
 
 
 def items(run: Run, queue: str, count: int) -> bytes:

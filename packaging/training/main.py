@@ -15,7 +15,8 @@ from pathlib import Path
 from random import Random
 
 import sessions
-from broker import Broker, Setup, TrainingError, running, wait_until
+from broker import Setup, running
+from harness import Broker, HarnessError, wait_until
 from payloads import Payloads
 from run import Run
 
@@ -80,7 +81,7 @@ class Training:
         for setup, factor in SETUPS:
             with running(self._program, setup) as broker:
                 self._run(str(setup), broker, IN_MEMORY, factor)
-                if "io_uring is unavailable" in broker.log():
+                if "io_uring is unavailable" in broker.log.read_text():
                     print("       io_uring is unavailable, so its code is not trained", flush=True)
 
     def train_with_database(self) -> None:
@@ -88,7 +89,8 @@ class Training:
         with running(self._program, setup) as first:
             self._run("durable queues and state", first, [durable.wait_for_database, *DURABLE], 1)
             with running(self._program, replace(setup, database_url=first.database_url())) as second:
-                wait_until("the cluster", lambda: all(CLUSTER_FORMED in each.log() for each in (first, second)))
+                logs = first.log, second.log
+                wait_until(lambda: all(CLUSTER_FORMED in log.read_text() for log in logs), "the cluster has formed")
                 # The first broker still leads the log, and owns about half of the ephemeral queues.
                 self._run("through a second broker", second, [durable.wait_for_database, *DURABLE, *IN_MEMORY], 0.1)
 
@@ -106,7 +108,7 @@ def main() -> None:
     try:
         training.train_in_memory()
         training.train_with_database()
-    except TrainingError as error:
+    except (HarnessError, OSError) as error:
         sys.exit(f"the training failed: {error}")
 
 

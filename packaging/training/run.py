@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from random import Random
 
-from broker import Broker, TrainingError
+from harness import Broker, HarnessError
 from payloads import Payloads
 
 from clients import EventStream, Http, Session
@@ -54,4 +54,4 @@ class Run:
 def expect(condition: bool, response: object) -> None:
     """For the failures that a response reports in its body."""
     if not condition:
-        raise TrainingError(f"unexpected response: {str(response)[:500]}")
+        raise HarnessError(f"unexpected response: {str(response)[:500]}")

@@ -2,9 +2,7 @@
 
 import struct
 
-from run import Run
-
-from clients import (
+from harness.frames import (
     CALL,
     CREDIT,
     END,
@@ -17,9 +15,11 @@ from clients import (
     REPLY,
     TTL,
     Frame,
-    Session,
     encode_frames,
 )
+from run import Run
+
+from clients import Session
 
 TRACE = b'{"traceparent":"00-7d3e1c0a5b9f4e2d8c6a1b3f5e7d9c0b-2f4a6c8e0b1d3f5a-01"}'
 # Above the largest batch, so that a worker receives all calls of one before it replies.
@@ -28,15 +28,19 @@ SLOTS = 1024
 
 def new_worker(run: Run) -> tuple[bytes, Session]:
     service, worker = run.name(), run.session()
-    worker.control("serve", queue=service, slots=SLOTS)
+    worker.execute("serve", queue=service, slots=SLOTS)
     return service.encode(), worker
+
+
+def reply(call: Frame) -> Frame:
+    return Frame(REPLY, call.flags, call.id, call.member, payload=call.payload)
 
 
 def echo(run: Run, worker: Session, count: int) -> None:
     replies = [Frame(REPLY, call.flags, call.id, 1, 0, b"", b"", call.payload) for call in worker.receive(count, CALL)]
     if run.random.random() < 0.1:
         run.random.shuffle(replies)
-    worker.send(encode_frames(replies))
+    worker.send(replies)
 
 
 def calls_in_batches(run: Run, repeats: int, batch_max: int) -> None:
@@ -54,7 +58,7 @@ def calls_in_batches(run: Run, repeats: int, batch_max: int) -> None:
     for _ in run.times(repeats):
         messages, counts = zip(*map(run.random.choice, variants))
         for caller, message in zip(callers, messages):
-            caller.send(message)
+            caller.write(message)
         for worker, count in zip(workers, counts):
             echo(run, worker, count)
         for caller, count in zip(callers, counts):
@@ -71,15 +75,15 @@ def calls_to_several_workers(run: Run) -> None:
     """The calls outnumber the slots, so each worker gets as many as it has slots, and the others wait."""
     service, caller, workers = run.name(), run.session(), [run.session() for _ in range(4)]
     for worker in workers:
-        worker.control("serve", queue=service, slots=4)
+        worker.execute("serve", queue=service, slots=4)
     for _ in run.times(300):
         payloads = enumerate(run.payloads.choose(32))
         frames = [Frame(CALL, JSON, number, 0, 60_000, service.encode(), b"", each) for number, each in payloads]
-        caller.send(encode_frames(frames))
+        caller.send(frames)
         for _ in range(2):
             received = [worker.receive(4, CALL) for worker in workers]
             for worker, own in zip(workers, received):
-                worker.send(encode_frames([call._replace(kind=REPLY, value=0) for call in own]))
+                worker.send(map(reply, own))
         caller.receive(32, REPLY)
 
 
@@ -88,7 +92,7 @@ def steered_calls(run: Run) -> None:
     service, caller, workers = run.name(), run.session(), run.session()
     worker_count, slots = 6, 4
     for member in range(1, worker_count + 1):
-        workers.control("serve", id=member, queue=service, slots=slots, instance=run.name())
+        workers.execute("serve", id=member, queue=service, slots=slots, instance=run.name())
     keys = [run.name().encode() for _ in range(200)]
 
     def call(number: int, payload: bytes) -> Frame:
@@ -100,11 +104,11 @@ def steered_calls(run: Run) -> None:
     for index in run.times(600):
         # In the large batches, calls wait for a slot.
         count = 2 * worker_count * slots if index % 4 == 0 else run.random.randint(1, 12)
-        caller.send(encode_frames([call(number, each) for number, each in enumerate(run.payloads.choose(count))]))
+        caller.send([call(number, each) for number, each in enumerate(run.payloads.choose(count))])
         unanswered = count
         while unanswered > 0:
             received = workers.receive(1, CALL)
-            workers.send(encode_frames([each._replace(kind=REPLY, value=0) for each in received]))
+            workers.send(map(reply, received))
             unanswered -= len(received)
         caller.receive(count, REPLY)
 
@@ -112,7 +116,7 @@ def steered_calls(run: Run) -> None:
     for payload in run.payloads.choose(len(run.times(1000))):
         fields = b'"queue":"%s","routingKey":"%s","maxWaitMs":20000' % (service.encode(), run.random.choice(keys))
         client.send(client.post("/api/v1/ephemeral/request", b'{%s,"payload":%s}' % (fields, payload)))
-        workers.send(encode_frames([each._replace(kind=REPLY, value=0) for each in workers.receive(1, CALL)]))
+        workers.send(map(reply, workers.receive(1, CALL)))
         client.receive()
 
 
@@ -120,9 +124,9 @@ def failing_calls(run: Run) -> None:
     service, worker = new_worker(run)
     caller = run.session()
     for number in run.times(50):
-        caller.send(encode_frames([Frame(CALL, JSON, number, 0, 60_000, service, payload=b"null")]))
+        caller.send([Frame(CALL, JSON, number, 0, 60_000, service, payload=b"null")])
         [call] = worker.receive(1, CALL)
-        worker.send(encode_frames([Frame(ERROR, JSON, call.id, 1, name=b"not_found", payload=b'{"error":"unknown"}')]))
+        worker.send([Frame(ERROR, JSON, call.id, 1, name=b"not_found", payload=b'{"error":"unknown"}')])
         caller.receive(1, ERROR)
 
 
@@ -141,15 +145,15 @@ def streamed_calls(run: Run) -> None:
     service, worker = new_worker(run)
     caller = run.session()
     for number in run.times(200):
-        caller.send(encode_frames([Frame(CALL, JSON | PART, number, 0, 60_000, service, payload=b'{"prompt":"go"}')]))
+        caller.send([Frame(CALL, JSON | PART, number, 0, 60_000, service, payload=b'{"prompt":"go"}')])
         [call] = worker.receive(1, CALL)
         # At most 200 parts, which stay within the initial credit.
         for _ in range(10):
             parts = run.payloads.choose(run.random.choice([1, 1, 20]), large_share=0)
-            worker.send(encode_frames([Frame(REPLY, JSON | PART, call.id, 1, payload=part) for part in parts]))
+            worker.send([Frame(REPLY, JSON | PART, call.id, 1, payload=part) for part in parts])
             caller.receive(len(parts), REPLY)
-            caller.send(encode_frames([Frame(CREDIT, id=number, value=sum(len(part) + 256 for part in parts))]))
-        worker.send(encode_frames([Frame(END, id=call.id, member=1)]))
+            caller.send([Frame(CREDIT, id=number, value=sum(len(part) + 256 for part in parts))])
+        worker.send([Frame(END, id=call.id, member=1)])
         caller.receive(1, END)
 
 
@@ -163,20 +167,20 @@ def publish(run: Run, subscriber_count: int, repeats: int) -> None:
     topic, publisher = run.name(), run.session()
     subscribers = [run.session() for _ in range(run.connection_count(subscriber_count))]
     for subscriber in subscribers:
-        subscriber.control("subscribe", queue=topic, credit=500)
+        subscriber.execute("subscribe", queue=topic, credit=500)
     used_credit = 0
     for index in run.times(repeats):
         payloads = run.payloads.choose(run.random.choice([1, 1, 1, 5, 40]))
         flags, ttl_ms = (JSON, 0) if index % 8 else (JSON | TTL, 600_000)
         frames = [Frame(PUBLISH, flags, n, 0, ttl_ms, topic.encode(), b"", each) for n, each in enumerate(payloads)]
-        publisher.send(encode_frames(frames))
+        publisher.send(frames)
         publisher.receive(len(frames), REPLY)
         for subscriber in subscribers:
             subscriber.receive(len(frames), MESSAGE)
         used_credit += len(frames)
         if used_credit > 100:
             for subscriber in subscribers:
-                subscriber.send(encode_frames([Frame(CREDIT, member=1, value=used_credit)]))
+                subscriber.send([Frame(CREDIT, member=1, value=used_credit)])
             used_credit = 0
 
 

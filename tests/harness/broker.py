@@ -48,7 +48,7 @@ class Broker:
         **options: Any,
     ) -> None:
         self.program = program
-        self._command = [str(word) for word in (*prefix, program)]
+        self.prefix = prefix
         self._options = options
         self._cleanup = ExitStack()
         self.directory = self._cleanup.enter_context(temporary_directory())
@@ -61,7 +61,7 @@ class Broker:
         if has_tls:
             env |= {"QUEEN_TLS_CERT": self.directory / "cert.pem", "QUEEN_TLS_KEY": self.directory / "key.pem"}
         env |= settings or {}
-        # The next start uses any changes to this.
+        # The next start uses any changes to this, to `program` and to `prefix`.
         self.env = {name: str(value) for name, value in env.items() if value is not None}
         # If the kernel chooses the port, it is 0 until `start` returns.
         self.port = int(self.env["PORT"])
@@ -94,9 +94,10 @@ class Broker:
     def spawn(self) -> None:
         """Starts the process, and does not wait."""
         self._ready_file.write_text("")
+        command = [str(word) for word in (*self.prefix, self.program)]
         with self.log.open("ab") as log:
             options: dict[str, Any] = {"stdin": DEVNULL, "stdout": log, "stderr": log} | self._options
-            self.process = Popen(self._command, env=self.env, **options)
+            self.process = Popen(command, env=self.env, **options)
 
     def start(self) -> None:
         """Returns once the broker accepts connections. It opens none itself, so the broker's counters stay at zero."""
@@ -109,15 +110,19 @@ class Broker:
         url = wait_until(read_url, "the broker listens", process=self.process, timeout_s=PROCESS_TIMEOUT_S)
         self.port = int(url.rpartition(":")[2])
 
-    def wait_until_ready(self) -> None:
-        """Waits for /readyz, and for the database if there is one. A broker listens before it has connected."""
+    def wait_for_database(self) -> None:
+        """A broker listens before it has connected to PostgreSQL."""
 
         def has_database() -> bool:
             health = self.http.probe("/health")
             return health is not None and health.json().get("database") == "connected"
 
+        wait_until(has_database, "the broker has a database", process=self.process, timeout_s=PROCESS_TIMEOUT_S)
+
+    def wait_until_ready(self) -> None:
+        """Waits for the database if there is one, and for /readyz."""
         if self.env.get("QUEEN_DURABLE") != "off":
-            wait_until(has_database, "the broker has a database", process=self.process, timeout_s=PROCESS_TIMEOUT_S)
+            self.wait_for_database()
         wait_until(lambda: self.http.probe("/readyz"), "the broker is ready", process=self.process)
 
     def database_url(self) -> str:

@@ -8,11 +8,11 @@ import argparse
 import json
 import shutil
 import subprocess
-import tempfile
 from pathlib import Path
 
 from formats import scenario
 from formats.broker import Broker
+from harness import temporary_directory
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -37,7 +37,7 @@ def save(broker, fixture):
     shutil.copytree(broker.spool_dir, fixture / "spool", ignore=ignored)
     # The prototype has no command for backups.
     if broker.schema_version() > 0:
-        subprocess.check_call([broker.executable, "backup", fixture / "backup.dump"], env=broker.env)
+        subprocess.check_call([broker.program, "backup", fixture / "backup.dump"], env=broker.env)
 
 
 def main():
@@ -52,11 +52,11 @@ def main():
         parser.error(f"{fixture} exists")
 
     settings = scenario.SETTINGS | scenario.TENANCY | {"QUEEN_LOG_GROUPS": arguments.log_groups}
-    with tempfile.TemporaryDirectory() as name:
-        directory, staged = Path(name), Path(name, "fixture")
+    with temporary_directory() as directory:
+        staged = directory / "fixture"
         staged.mkdir()
         with Broker(arguments.executable or build(arguments.commit, directory), directory, settings) as broker:
-            broker.wait_until_ready()
+            broker.wait_for_database()
             checks = scenario.write(broker, scenario.TENANTS)
             save(broker, staged)
         lines = [{"commit": arguments.commit, "settings": settings}, *checks]

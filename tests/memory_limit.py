@@ -16,16 +16,15 @@ import os
 import re
 import resource
 import socket
-import subprocess
 import sys
-import tempfile
 import threading
 import time
 from pathlib import Path
-from urllib.parse import urlparse
-from urllib.request import urlopen
 
-from hostile.attacks import CALL, PUBLISH, UPGRADE, WAIT, control, frame, ids, subscribe
+from harness import Broker, HarnessError, temporary_directory, wait_until
+from harness.frames import CALL, PUBLISH, WAIT, encode_operations
+from harness.host import terminate
+from hostile.attacks import UPGRADE, frame, ids, subscribe
 
 MIB = 1 << 20
 
@@ -146,9 +145,9 @@ class Clients:
             with contextlib.suppress(OSError, EOFError):
                 async with self.connect() as (reader, writer):
                     if await self.exchange(reader, writer, UPGRADE) == 101:
-                        await self.send(writer, control({"op": "connect", "id": 0, "version": 2}) + first)
+                        await self.send(writer, encode_operations({"op": "connect", "id": 0, "version": 2}) + first)
                         while await reader.read(MIB):
-                            await self.send(writer, repeated() + control({"op": "ping", "id": 0}))
+                            await self.send(writer, repeated() + encode_operations({"op": "ping", "id": 0}))
                             await asyncio.sleep(0.1)
             self.outcomes["closed"] += 1
             await asyncio.sleep(0.2)
@@ -220,7 +219,7 @@ def loads(clients, body_bytes):
         def frames(n):
             data = [frame(CALL, next(services), payload, WAIT) + frame(PUBLISH, f"log-{n}", payload) for _ in range(4)]
             workers = ({"op": "serve", "id": next(ids), "queue": text(16), "slots": 1} for _ in range(10))
-            return b"".join(data) + control(*workers) + subscribe((text(16) for _ in range(40)), 0)
+            return b"".join(data) + encode_operations(*workers) + subscribe((text(16) for _ in range(40)), 0)
 
         return [clients.session(subscribe([f"log-{n}"], 0), functools.partial(frames, n)) for n in range(24)]
 
@@ -244,41 +243,46 @@ def resident_bytes(pid):
     return int(status.partition("RssAnon:")[2].partition("kB")[0] or 0) * 1024
 
 
-def wait_for_full_budgets(group, port):
-    deadline = time.monotonic() + 120
-    fills, full = {}, set()
-    while not (
-        full & {"ephemeral_payloads", "ephemeral_overhead"} and full >= {"workers_and_subscribers", "waiting_calls"}
-    ):
+def wait_for_full_budgets(group, http):
+    fills = {}
+
+    def are_full():
         group.check_kills()
-        assert time.monotonic() < deadline, f"the budgets did not fill up: {fills}"
-        time.sleep(0.5)
-        with contextlib.suppress(OSError), urlopen(f"http://127.0.0.1:{port}/metrics/prometheus", timeout=60) as page:
-            fills = dict(re.findall(r'queen_budget_fill_ratio{budget="(\w+)"} (\S+)', page.read().decode()))
-            full = {budget for budget, fill in fills.items() if float(fill) >= 0.9}
+        if page := http.probe("/metrics/prometheus"):
+            fills.update(re.findall(r'queen_budget_fill_ratio{budget="(\w+)"} (\S+)', page.body.decode()))
+        full = {budget for budget, fill in fills.items() if float(fill) >= 0.9}
+        return full & {"ephemeral_payloads", "ephemeral_overhead"} and full >= {
+            "workers_and_subscribers",
+            "waiting_calls",
+        }
+
+    try:
+        wait_until(are_full, "the budgets are full", timeout_s=120, interval_s=0.5)
+    except HarnessError:
+        print(fills)
+        raise
 
 
-async def overload(group, pid, port, body_bytes, seconds, names):
-    clients = Clients(port)
+async def overload(group, broker, seconds, names):
+    body_bytes = int(float(re.search(r" body=([\d.]+)MiB", broker.log.read_text())[1]) * MIB)
+    clients = Clients(broker.port)
     available = loads(clients, body_bytes)
     for name in names or available:
         tasks = []
         if name == "all":
             tasks += map(asyncio.create_task, available["ephemeral"]() + available["messaging"]())
-            await asyncio.to_thread(wait_for_full_budgets, group, port)
+            await asyncio.to_thread(wait_for_full_budgets, group, broker.http)
         tasks += [asyncio.create_task(client) for client in available[name]()]
         peaks = (0, 0, 0)
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             await asyncio.sleep(0.02)
-            peaks = tuple(map(max, peaks, (*group.usage(), resident_bytes(pid))))
+            peaks = tuple(map(max, peaks, (*group.usage(), resident_bytes(broker.process.pid))))
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
-        total, sockets, broker = (peak // MIB for peak in peaks)
-        print(
-            f"{name}: {total} MiB (broker {broker}), and {sockets} MiB of sockets; {dict(clients.outcomes)}", flush=True
-        )
+        total, sockets, own = (peak // MIB for peak in peaks)
+        print(f"{name}: {total} MiB (broker {own}), and {sockets} MiB of sockets; {dict(clients.outcomes)}", flush=True)
         clients.outcomes.clear()
         group.check_kills()
     task = asyncio.create_task(clients.repeat(durable_push("afterwards", 100)))
@@ -299,32 +303,17 @@ def main(program, limit_mib, seconds=10, *names):
     except OSError as error:
         print(f"NOTE: overload under a memory limit needs a writable control group ({error.strerror})")
         return
-    # On tmpfs, the database's files would count as memory.
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
-        os.chmod(directory, 0o755)
-        ready, log = Path(directory, "ready"), Path(directory, "log")
-        command = [program, "--port=0", "--pin=off", f"--ready-file={ready}", f"--data-dir={directory}/data"]
-        broker = subprocess.Popen(command, stderr=log.open("w"), preexec_fn=lambda: group.write("cgroup.procs", 0))
-        try:
-            deadline = time.monotonic() + 120
-            while not (ready.exists() and (url := ready.read_text().strip())) or not is_ready(url):
-                assert broker.poll() is None and time.monotonic() < deadline, "the broker did not start"
-                time.sleep(0.1)
-            body_bytes = int(float(re.search(r" body=([\d.]+)MiB", log.read_text())[1]) * MIB)
-            asyncio.run(overload(group, broker.pid, urlparse(url).port, body_bytes, float(seconds), names))
-        except BaseException:
-            print(log.read_text()[-2000:])
-            raise
-        finally:
-            broker.terminate()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                broker.wait(10)
-            group.remove()
-
-
-def is_ready(url):
-    with contextlib.suppress(OSError), urlopen(f"{url}/health") as response:
-        return json.load(response)["status"] == "healthy"
+    with contextlib.ExitStack() as stack:
+        # On tmpfs, the database's files would count as memory.
+        directory = stack.enter_context(temporary_directory(Path("/var/tmp")))
+        stack.callback(group.remove)
+        settings = {"QUEEN_DURABLE": "on", "QUEEN_SHARDS": None, "QUEEN_DATA_DIR": directory / "data"}
+        broker = stack.enter_context(Broker(program, settings, preexec_fn=lambda: group.write("cgroup.procs", 0)))
+        # Removing the group kills PostgreSQL, so the broker need not finish stopping.
+        stack.callback(terminate, broker.process, 10)
+        broker.wait_for_database()
+        wait_until(lambda: broker.http.get("/health")["status"] == "healthy", "the broker is healthy")
+        asyncio.run(overload(group, broker, float(seconds), names))
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from harness import wait_until
 from queen_rpc import SyncClient
 
 ROOT = Path(__file__).parents[2]
@@ -64,14 +65,6 @@ def start():
 @pytest.fixture
 def name():
     return uuid.uuid4().hex
-
-
-def wait_until(condition, process):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert process.poll() is None, "the program has exited"
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def stop(process):
@@ -143,7 +136,7 @@ def test_sdk_worker_exits_at_a_second_interrupt(name):
 def test_readme_worker_commits_its_writes(start, name):
     push("payments", name, 450)
     worker = start(*PYTHON, source("README.md", {}))
-    wait_until(lambda: api.get(f"kv/orders/{name}").json().get("value") == "paid", worker)
+    wait_until(lambda: api.get(f"kv/orders/{name}").json().get("value") == "paid", process=worker)
 
 
 def test_booking_dead_letters_a_bad_event(name):
@@ -221,7 +214,7 @@ def fail_once(handler):
 
 def start_and_replay(start, queue, code):
     program = start(*PYTHON, FAIL_ONCE + code, stdout=subprocess.PIPE)
-    wait_until(lambda: dead_letters(queue), program)
+    wait_until(lambda: dead_letters(queue), process=program)
     subprocess.check_call([os.environ["QUEEN_BROKER"], "dlq", "replay", queue], timeout=TIMEOUT_S)
     return program
 
@@ -229,7 +222,7 @@ def start_and_replay(start, queue, code):
 def test_idempotency_key_survives_a_replay(start, name):
     edits = {'"charges"': f'"{name}"', ", charge,": ", fail_once(charge),"}
     worker = start_and_replay(start, name, source("docs/guides/durable-queues.md", edits, containing="def charge"))
-    wait_until(lambda: api.get(f"resources/queues/{name}/depth").json()["pending"] == 0, worker)
+    wait_until(lambda: api.get(f"resources/queues/{name}/depth").json()["pending"] == 0, process=worker)
     stop(worker)
     first, replayed = worker.stdout.readlines()
     assert first == replayed
@@ -260,9 +253,9 @@ def test_shop_dead_letters_bad_events(start):
     bad = ["bad", place(count="one"), place(note="x" * 70_000)]
     push("orders", "ada:1", *bad, place())
     worker = start(sys.executable, "-B", ROOT / "examples/shop/orders.py")
-    wait_until(lambda: api.get("kv/orders/ada:1").json()["found"], worker)
+    wait_until(lambda: api.get("kv/orders/ada:1").json()["found"], process=worker)
     assert len(dead_letters("orders")) == len(bad)
-    wait_until(lambda: api.get("resources/queues/notifications/depth").json()["pending"] == 0, worker)
+    wait_until(lambda: api.get("resources/queues/notifications/depth").json()["pending"] == 0, process=worker)
     stop(worker)
 
 
@@ -275,7 +268,7 @@ def test_shop_does_not_oversell(start):
         return sorted((api.get(f"kv/orders/{key}").json().get("value") or {}).get("state", "") for key in keys)
 
     worker = start(sys.executable, "-B", ROOT / "examples/shop/orders.py", env=os.environ | {"SHOP_HOLD_S": "600"})
-    wait_until(lambda: all(states()), worker)
+    wait_until(lambda: all(states()), process=worker)
     assert states() == 3 * ["held"] + 5 * ["sold out"]
 
 

@@ -9,7 +9,9 @@ import json
 import shutil
 import time
 
-from .broker import Client, has_fields, wait_for
+from harness import wait_until
+
+from .broker import Client, has_fields
 
 TENANTS = ["00000000-0000-0000-0000-00000000000a", "00000000-0000-0000-0000-00000000000b"]
 SOON_S = 20
@@ -48,9 +50,6 @@ class Writer(Client):
         self.broker = broker
         self.schema = broker.schema_version()
         self.checks = checks
-
-    def post(self, path, body):
-        return self.call("POST", path, body)
 
     def configure(self, queue, **options):
         return self.post("configure", {"queue": queue, "options": options})
@@ -200,7 +199,7 @@ def expired_lease(old):
     old.lease("abandoned", seconds=1)
     # A lease that ends after the last checkpoint of the old broker is extended, as after any outage.
     checkpointed = time.monotonic() + 3
-    wait_for("the lease to expire", lambda: time.monotonic() > checkpointed)
+    wait_until(lambda: time.monotonic() > checkpointed, "the lease has expired")
     old.check_pop("abandoned", [{"data": 0, "deliveryAttempt": 2}])
 
 
@@ -305,8 +304,8 @@ def policies(old):
     if old.schema >= 12:
         definition |= {"groupExpiresMs": 27_000}
     old.call("PUT", "policies/short", {"pattern": r"^tmp\.", "priority": 3, "definition": definition})
-    stored = wait_for(
-        "the policy", lambda: (found := old.configure("tmp.a", retryLimit=4)["options"]).get("ttlMs") and found
+    stored = wait_until(
+        lambda: (found := old.configure("tmp.a", retryLimit=4)["options"]).get("ttlMs") and found, "the policy applies"
     )
     old.check_unchanged("policies")
     old.check("POST", "configure", {"queue": "tmp.a"}, {"options": stored})
@@ -403,7 +402,7 @@ def timers(operator, writers):
 def pause_pushes(operator, enabled):
     operator.post("system/maintenance", {"enabled": enabled})
     if not enabled:
-        wait_for("the replay", lambda: operator.call("GET", "status/buffers")["pending"] == 0)
+        wait_until(lambda: operator.call("GET", "status/buffers")["pending"] == 0, "the spool is replayed")
 
 
 def overdue_message(operator, old):
@@ -416,7 +415,7 @@ def overdue_message(operator, old):
         shutil.rmtree(spool_to, ignore_errors=True)
         spool_from.rename(spool_to)
         broker.start()
-        broker.wait_until_ready()
+        broker.wait_for_database()
 
     old.configure("overdue", onExpired="dlq")
     pause_pushes(operator, True)
@@ -424,10 +423,10 @@ def overdue_message(operator, old):
     expired = time.monotonic() + 1
     restart(broker.spool_dir, parked)
     pause_pushes(operator, False)
-    wait_for("the TTL", lambda: time.monotonic() > expired)
+    wait_until(lambda: time.monotonic() > expired, "the TTL has passed")
     old.push("overdue", ["newer"])
     restart(parked, broker.spool_dir)
-    wait_for("the dead letter", lambda: old.call("GET", "dlq?queue=overdue")["messages"])
+    wait_until(lambda: old.call("GET", "dlq?queue=overdue")["messages"], "there is a dead letter")
     old.check_unchanged("dlq?queue=overdue")
     old.check_pop("overdue", ["newer"])
 

@@ -7,82 +7,60 @@ A client that the broker disconnects starts again.
 """
 
 import asyncio
-import base64
-import hmac
 import itertools
-import json
 import os
 import socket
 import ssl
 import sys
-import time
 from contextlib import suppress
-from struct import Struct
 from urllib.parse import urlsplit
+
+from harness import token
+from harness.frames import (
+    BINARY,
+    CALL,
+    JSON,
+    PART,
+    PING,
+    PUBLISH,
+    WAIT,
+    Frame,
+    encode_frames,
+    encode_operations,
+    upgrade_request,
+    websocket_message,
+)
 
 SECRET = "a-secret-for-the-hostile-test-only"
 ACCOUNTS = 50
 SESSIONS_PER_ACCOUNT = 16
-HEADER = Struct("<BBHIIIII")
-CALL, PUBLISH = 1, 9
-JSON, WAIT, PART = 1, 2, 8
-TEXT, BINARY, PING = 1, 2, 9
 LARGE = b'"' + b"x" * 60_000 + b'"'
-
-
-def sign(**claims):
-    def encode(data):
-        return base64.urlsafe_b64encode(data).rstrip(b"=")
-
-    claims["exp"] = int(time.time()) + 3600
-    text = b".".join(encode(json.dumps(part).encode()) for part in ({"alg": "HS256"}, claims))
-    return (text + b"." + encode(hmac.digest(SECRET.encode(), text, "sha256"))).decode()
 
 
 def user_token(subject):
     """The scope of docs/guides/browsers.md, with the private queues open to both actions."""
     own = "user:{sub}:*"
     scope = {"produce": ["blob", "slow", "stream", "room:lobby", own], "consume": ["room:lobby", own]}
-    return sign(sub=subject, role="end-user", queen_scope={"ephemeral": scope})
+    return token(SECRET, sub=subject, role="end-user", queen_scope={"ephemeral": scope})
 
 
 def get(path, *headers):
     return "\r\n".join([f"GET {path} HTTP/1.1", "Host: localhost", *headers, "", ""]).encode()
 
 
-UPGRADE = get(
-    "/api/v1/ephemeral/session",
-    "Connection: Upgrade",
-    "Upgrade: websocket",
-    "Sec-WebSocket-Version: 13",
-    "Sec-WebSocket-Key: " + "A" * 22 + "==",
-)
-
-
-def message(opcode, data=b""):
-    """A WebSocket message. Its mask is zero, which leaves the data unchanged."""
-    size = len(data)
-    width, code = (0, size) if size < 126 else (2, 126) if size < 65_536 else (8, 127)
-    return bytes([0x80 | opcode, 0x80 | code]) + (size.to_bytes(width, "big") if width else b"") + bytes(4) + data
-
-
-def control(*frames):
-    return message(TEXT, json.dumps(frames).encode())
-
-
+UPGRADE = upgrade_request()
 ids = itertools.count(1)
 
 
 def frame(kind, queue, payload=b"0", flags=0, timeout_ms=300_000):
-    name = queue.encode()
     value = timeout_ms if kind == CALL else 0
-    return message(
-        BINARY, HEADER.pack(kind, JSON | flags, len(name), next(ids), 0, value, 0, len(payload)) + name + payload
-    )
+    return encode_frames([Frame(kind, JSON | flags, next(ids), 0, value, queue.encode(), payload=payload)])
 
 
 def subscribe(queues, credit):
-    return control(*({"op": "subscribe", "id": next(ids), "queue": queue, "credit": credit} for queue in queues))
+    return encode_operations(
+        *({"op": "subscribe", "id": next(ids), "queue": queue, "credit": credit} for queue in queues)
+    )
 
 
 class Client(asyncio.Protocol):
@@ -121,7 +99,9 @@ class Client(asyncio.Protocol):
 
     async def connect(self):
         await self.exchange(UPGRADE)
-        await self.exchange(control({"op": "connect", "id": 0, "version": 2, "token": user_token(self.subject)}))
+        await self.exchange(
+            encode_operations({"op": "connect", "id": 0, "version": 2, "token": user_token(self.subject)})
+        )
 
     async def hold(self, data, *, reads=True):
         self.write(data)
@@ -190,20 +170,22 @@ async def request_floods(client):
 
 @end_users(SESSIONS_PER_ACCOUNT)
 async def idle_sessions(client):
-    await client.repeat(lambda: message(PING), 2)
+    await client.repeat(lambda: websocket_message(PING), 2)
 
 
 @end_users()
 async def frame_floods(client):
     def frames():
-        return control(*[{"op": "ping", "id": 1}] * 500) + message(PING) * 500 + frame(CALL, "denied")
+        return (
+            encode_operations(*[{"op": "ping", "id": 1}] * 500) + websocket_message(PING) * 500 + frame(CALL, "denied")
+        )
 
     await client.repeat(frames, 0.01)
 
 
 @end_users(SESSIONS_PER_ACCOUNT)
 async def unfinished_messages(client):
-    await client.hold(message(BINARY, bytes(250_000))[:-1])
+    await client.hold(websocket_message(BINARY, bytes(250_000))[:-1])
 
 
 @end_users(2)

@@ -15,20 +15,18 @@ import re
 import resource
 import subprocess
 import sys
-import tempfile
 import time
 from collections import Counter
-from contextlib import contextmanager
 from pathlib import Path
-from urllib.request import Request, urlopen
 
 import attacks
+from harness import Broker, Http, token
 from queen_rpc import Client
 
 MIB = 1 << 20
 TIMEOUT_S = 20
-ADMIN = attacks.sign(role="admin")
-PROGRAM = attacks.sign(role="read-write")
+ADMIN = token(attacks.SECRET, role="admin")
+PROGRAM = token(attacks.SECRET, role="read-write")
 numbers = itertools.count()
 
 
@@ -38,14 +36,9 @@ class Bystanders:
     def __init__(self, url):
         self.url = url
 
-    async def _http(self, path, token=None, body=None):
-        def send():
-            headers = {"Authorization": f"Bearer {token}"} if token else {}
-            data = body and json.dumps(body).encode()
-            with urlopen(Request(self.url + path, data, headers), timeout=TIMEOUT_S) as response:
-                return response.read()
-
-        return await asyncio.to_thread(send)
+    async def _http(self, path, bearer=None, body=None):
+        http = Http(self.url, {"Authorization": f"Bearer {bearer}"} if bearer else {}, timeout_s=TIMEOUT_S)
+        return (await asyncio.to_thread(http.fetch, "POST" if body else "GET", path, body)).body
 
     async def probes(self):
         await self._http("/livez")
@@ -144,39 +137,21 @@ async def withstands_all(url, connection_limit, options):
     return all(results)
 
 
-@contextmanager
-def broker(program, directory, total_mib, has_tls):
-    """Yields the URL and the connection limit. Fails if the broker exits or exceeds its memory."""
-    reader, writer = os.pipe()
-    settings = {"PORT": "0", "QUEEN_DURABLE": "off", "QUEEN_PIN": "off", "QUEEN_READY_FILE": f"/dev/fd/{writer}"}
-    settings |= {"JWT_ENABLED": "on", "JWT_SECRET": attacks.SECRET, "QUEEN_MEMORY_BYTES": str(total_mib * MIB)}
-    if has_tls:
-        settings |= {"QUEEN_TLS_CERT": directory / "cert.pem", "QUEEN_TLS_KEY": directory / "key.pem"}
-    log = directory / "log"
-    with subprocess.Popen([program], env=settings, pass_fds=[writer], stderr=log.open("w")) as process:
-        os.close(writer)
-        try:
-            with open(reader) as ready:
-                url = ready.readline().strip()
-            yield url, re.search(r" connections=(\d+)", log.read_text())[1]
-            assert process.poll() is None, "the broker has exited"
-            peak_mib = int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text())[1]) >> 10
-            lines = log.read_text().count("\n")
-            print(f"  the broker used at most {peak_mib} MiB, and logged {lines} lines", flush=True)
-            assert peak_mib < total_mib and lines < 200
-        except BaseException:
-            print(log.read_text()[-2000:])
-            raise
-        finally:
-            process.kill()
-
-
-def create_certificate(directory):
-    """Also makes this process and the attacks trust it."""
-    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem"
-    command += " -subj /CN=localhost -addext subjectAltName=IP:127.0.0.1"
-    subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
-    os.environ["SSL_CERT_FILE"] = str(directory / "cert.pem")
+def check_broker(total_mib, has_tls, options):
+    """Returns whether it withstands all attacks. Fails if it exits or exceeds its memory."""
+    settings = {"JWT_ENABLED": "on", "JWT_SECRET": attacks.SECRET, "QUEEN_MEMORY_BYTES": total_mib * MIB}
+    with Broker(options.broker, settings | {"QUEEN_SHARDS": None}, has_tls=has_tls) as broker:
+        if has_tls:
+            # Makes this process and the attacks trust the broker.
+            os.environ["SSL_CERT_FILE"] = broker.env["QUEEN_TLS_CERT"]
+        connection_limit = re.search(r" connections=(\d+)", broker.log.read_text())[1]
+        result = asyncio.run(withstands_all(broker.url, connection_limit, options))
+        assert broker.process.poll() is None, "the broker has exited"
+        peak_mib = int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{broker.process.pid}/status").read_text())[1]) >> 10
+        lines = broker.log.read_text().count("\n")
+        print(f"  the broker used at most {peak_mib} MiB, and logged {lines} lines", flush=True)
+        assert peak_mib < total_mib and lines < 200
+    return result
 
 
 def main():
@@ -190,14 +165,9 @@ def main():
     logging.disable(logging.WARNING)
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     results = []
-    with tempfile.TemporaryDirectory() as name:
-        directory = Path(name)
-        if "on" in options.tls:
-            create_certificate(directory)
-        for total_mib, tls in itertools.product(options.memory_mib, options.tls):
-            print(f"{total_mib} MiB, TLS {tls}", flush=True)
-            with broker(options.broker, directory, total_mib, tls == "on") as (url, connection_limit):
-                results.append(asyncio.run(withstands_all(url, connection_limit, options)))
+    for total_mib, tls in itertools.product(options.memory_mib, options.tls):
+        print(f"{total_mib} MiB, TLS {tls}", flush=True)
+        results.append(check_broker(total_mib, tls == "on", options))
     return 0 if all(results) else 1
 
 

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from queue import Queue
 
-from servers import LONG, eventually
+from harness import wait_until
+from servers import LONG
 
 HERE = Path(__file__).parent
 NODE = os.environ.get("QUEEN_TEST_NODE", "node")
@@ -112,7 +113,7 @@ class RemoteClient:
         return job
 
     def wait_for_log(self, text):
-        eventually(lambda: any(text in line for line in self.logs))
+        wait_until(lambda: any(text in line for line in self.logs))
 
     def kill(self):
         self.process.kill()

@@ -1,133 +1,45 @@
-"""PostgreSQL, brokers and a proxy, each of which a test can make fail."""
+"""A broker and a proxy, both of which a test can make fail."""
 
-import json
 import os
 import re
 import select
-import signal
 import socket
 import socketserver
-import subprocess
-import tempfile
 import threading
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
-from http.client import HTTPConnection
-from pathlib import Path
 
-HOST = "127.0.0.1"
+import harness
+from harness import HOST, TIMEOUT_S, Postgres, is_listening, reserve_port, temporary_directory, wait_until
+
 # The limit of every wait, in seconds.
-LONG = float(os.environ.get("QUEEN_TEST_WAIT_SECONDS", 60))
+LONG = TIMEOUT_S
 
 
-def eventually(condition):
-    """Returns the first true result of `condition`."""
-    deadline = time.monotonic() + LONG
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "the condition was not met in time"
-        time.sleep(0.03)
-    return result
+class Broker(harness.Broker):
+    """Keeps its port when it restarts. It logs errors to the output of the test."""
 
-
-def reserve_port():
-    """Returns a socket that refuses connections, and keeps others from taking the port of a stopped broker."""
-    reservation = socket.socket()
-    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    reservation.bind((HOST, 0))
-    return reservation
-
-
-class Postgres:
-    def __init__(self, directory):
-        self.directory = directory
-        # PostgreSQL does not run as root.
-        self.user = "nobody" if os.getuid() == 0 else None
-        assert self.spawn("initdb", "-D", directory, *"-U queen -A trust -E UTF8 --no-locale -N".split()).wait() == 0
-        self.start()
-
-    def spawn(self, program, *arguments):
-        command = [Path(os.environ["QUEEN_PG_BIN"], program), *arguments]
-        return subprocess.Popen(command, user=self.user, cwd="/", env={}, stdout=subprocess.DEVNULL)
-
-    def start(self):
-        def spawn_server():
-            return self.spawn(
-                "postgres", "-D", self.directory, "-k", self.directory, "-h", "", "--log-min-messages=panic"
-            )
-
-        def is_ready():
-            # The server does not start until all processes of a killed one have exited.
-            if self.process.poll() is not None:
-                self.process = spawn_server()
-            return self.spawn("pg_isready", "-h", self.directory).wait() == 0
-
-        self.process = spawn_server()
-        eventually(is_ready)
-
-    def kill(self):
-        self.process.send_signal(signal.SIGSTOP)
-        subprocess.run(["pkill", "-KILL", "--parent", str(self.process.pid)])
-        self.process.kill()
-        self.process.wait()
-
-    def close(self):
-        self.process.send_signal(signal.SIGQUIT)
-        self.process.wait()
-
-
-class Broker:
-    def __init__(self, directory, **settings):
+    def __init__(self, has_tls=False, **settings):
         self.reservation = reserve_port()
-        self.port = self.reservation.getsockname()[1]
-        self.url = f"http://{HOST}:{self.port}"
-        self.env = {"PORT": str(self.port), "QUEEN_BIND_ADDR": HOST, "QUEEN_DATA_DIR": directory, "QUEEN_LOG": "error"}
-        self.env |= {"QUEEN_SHARDS": "1", "QUEEN_PIN": "off", "QUEEN_SPIN_US": "0"} | settings
-        self.start()
-
-    def start(self):
-        def has_started():
-            assert self.process.poll() is None, "the broker exited"
-            return self.is_listening()
-
-        self.process = subprocess.Popen([os.environ["QUEEN_TEST_BROKER"]], env=self.env)
-        eventually(has_started)
-
-    def is_listening(self):
-        with socket.socket() as probe:
-            return probe.connect_ex((HOST, self.port)) == 0
+        settings |= {"PORT": self.reservation.getsockname()[1], "QUEEN_LOG": "error"}
+        super().__init__(os.environ["QUEEN_TEST_BROKER"], settings, has_tls=has_tls, stdout=None, stderr=None)
 
     def wait_until_healthy(self):
-        eventually(lambda: self.request("POST", "/api/v1/configure", {"queue": "health", "options": {}})[0] == 200)
-        eventually(lambda: "buffered" not in self.request("GET", "/health")[1])
+        wait_until(lambda: self.http.request("POST", "configure", {"queue": "health", "options": {}}).status == 200)
+        wait_until(lambda: "buffered" not in self.http.request("GET", "/health").json())
 
     def kill(self):
-        self.process.kill()
-        self.process.wait()
-        # io_uring closes the listener after the process has ended, and `start` would take it for the new one.
-        eventually(lambda: not self.is_listening())
+        super().kill()
+        # io_uring closes the listener after the process has ended, and until then it accepts connections.
+        wait_until(lambda: not is_listening(self.port))
 
     def close(self):
-        self.kill()
+        """Does not wait for the broker to stop, because its PostgreSQL is external."""
+        super().close(timeout_s=0)
         self.reservation.close()
 
-    @contextmanager
-    def frozen(self):
-        self.process.send_signal(signal.SIGSTOP)
-        try:
-            yield
-        finally:
-            self.process.send_signal(signal.SIGCONT)
-
-    def request(self, method, path, body=None):
-        with closing(HTTPConnection(HOST, self.port, timeout=LONG)) as connection:
-            connection.request(method, path, json.dumps(body) if isinstance(body, dict) else body)
-            response = connection.getresponse()
-            return response.status, json.loads(response.read() or "null")
-
     def api(self, method, path, body=None):
-        status, response = self.request(method, f"/api/v1/{path}", body)
-        assert status < 300, (path, status, response)
-        return response
+        return self.http.call(method, path, body)
 
     def configure(self, queue, **options):
         self.api("POST", "configure", {"queue": queue, "options": options})
@@ -138,7 +50,7 @@ class Broker:
     def stored(self, queue, partition=None):
         """Returns the payloads in one partition or in all, including consumed ones."""
         if partition is None:
-            partitions = self.request("GET", f"/api/v1/resources/queues/{queue}/depth")[1].get("partitions", [])
+            partitions = self.http.request("GET", f"resources/queues/{queue}/depth").json().get("partitions", [])
             return [payload for each in partitions for payload in self.stored(queue, each["partition"])]
         entry, payloads = {"queue": queue, "partition": partition, "offset": 0}, []
         while page := self.api("POST", "fetch", {"entries": [entry]})["entries"][0]["records"]:
@@ -150,7 +62,7 @@ class Broker:
         return self.api("GET", f"resources/queues/{queue}/depth")
 
     def wait_until_consumed(self, queue):
-        eventually(lambda: self.depth(queue)["pending"] == 0)
+        wait_until(lambda: self.depth(queue)["pending"] == 0)
 
     def dead_letters(self, queue):
         return self.api("GET", f"dlq?queue={queue}")["messages"]
@@ -165,12 +77,10 @@ class Broker:
 @contextmanager
 def cluster(size, **settings):
     """Yields a PostgreSQL server and the brokers that use it."""
-    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
-        # The user of PostgreSQL creates its own directory.
-        os.chmod(directory, 0o1777)
-        postgres = stack.enter_context(closing(Postgres(f"{directory}/postgres")))
-        settings |= {"PG_HOST": postgres.directory, "PG_USER": "queen"}
-        brokers = [stack.enter_context(closing(Broker(f"{directory}/{n}", **settings))) for n in range(size)]
+    with temporary_directory() as directory, ExitStack() as stack:
+        postgres = stack.enter_context(closing(Postgres(directory / "postgres")))
+        postgres.create()
+        brokers = [stack.enter_context(Broker(**settings, **postgres.settings())) for _ in range(size)]
         for broker in brokers:
             broker.wait_until_healthy()
         yield postgres, brokers

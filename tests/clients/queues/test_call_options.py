@@ -4,13 +4,13 @@ import asyncio
 import struct
 import threading
 from collections import Counter
-from contextlib import closing
 
 import pytest
 from aiohttp import WSMsgType, web
+from harness import HOST, reserve_port, wait_until
 from queen_rpc._protocol import CALL, FAILURE, HEADER, JSON
 from remote import RemoteError
-from servers import HOST, LONG, Broker, eventually, reserve_port
+from servers import LONG, Broker
 
 WORKERS = 8
 KEYS = [f"conversation-é{n}" for n in range(1000)]
@@ -22,16 +22,16 @@ def serve(client, name):
 
 
 def members(broker, name):
-    status, body = broker.request("GET", f"/api/v1/ephemeral/queues/{name}/members")
-    return body if status == 200 else {"members": [], "waitingCalls": 0}
+    response = broker.http.request("GET", f"ephemeral/queues/{name}/members")
+    return response.json() if response.status == 200 else {"members": [], "waitingCalls": 0}
 
 
 def workers_of(client, name, keys):
     return [client.request(name, None, routing_key=key, timeout=LONG) for key in keys]
 
 
-def test_each_key_keeps_its_worker_in_calls_and_streams_and_after_a_reconnect(connect, tmp_path, name):
-    with closing(Broker(tmp_path, QUEEN_DURABLE="off")) as broker:
+def test_each_key_keeps_its_worker_in_calls_and_streams_and_after_a_reconnect(connect, name):
+    with Broker() as broker:
         client = connect(QUEEN_URL=broker.url)
         serve(client, name)
         workers = workers_of(client, name, KEYS)
@@ -40,7 +40,7 @@ def test_each_key_keeps_its_worker_in_calls_and_streams_and_after_a_reconnect(co
         assert [client.request_stream(name, None, routing_key=key, max_wait=30)[0] for key in KEYS] == workers
         broker.kill()
         broker.start()
-        eventually(lambda: len(members(broker, name)["members"]) == WORKERS)
+        wait_until(lambda: len(members(broker, name)["members"]) == WORKERS)
         assert workers_of(client, name, KEYS) == workers
 
 
@@ -63,10 +63,10 @@ def test_nested_call_has_its_own_options_and_inherits_none(client, name):
 def test_wait_limit_gives_priority(client, broker, name):
     options = {"timeout": 10 * LONG, "wait_for_responder": True}
     client.request.begin(name, None, **options)
-    eventually(lambda: members(broker, name)["waitingCalls"] == 1)
+    wait_until(lambda: members(broker, name)["waitingCalls"] == 1)
     first = client.request.begin(name, [f"{name}-next", options], timeout=5 * LONG, wait_for_responder=True)
     urgent = client.request.begin(name, None, max_wait=LONG, **options)
-    eventually(lambda: members(broker, name)["waitingCalls"] == 3)
+    wait_until(lambda: members(broker, name)["waitingCalls"] == 3)
     # The handler of `first` takes the only slot for good.
     client.serve_label(name, "served", concurrency=1)
     assert urgent.result(LONG) == "served" and not first.done()
@@ -76,7 +76,7 @@ def test_wait_limit_ends_only_a_call_that_has_not_started(client, broker, name):
     client.serve_label(name, "front", concurrency=1)
     nested = [f"{name}-next", {"wait_for_responder": True}]
     running = client.request.begin(name, nested, max_wait=3, timeout=10 * LONG)
-    eventually(lambda: members(broker, nested[0])["waitingCalls"] == 1)
+    wait_until(lambda: members(broker, nested[0])["waitingCalls"] == 1)
     for method, max_wait in (client.request, 3), (client.request_stream, 0.05):
         with pytest.raises(RemoteError, match="^service_overloaded"):
             method(name, None, max_wait=max_wait, timeout=10 * LONG)
@@ -131,7 +131,7 @@ def test_retries_keep_the_key_and_count_as_waiting(connect, moving_broker, metho
     url, calls = moving_broker
     request = getattr(connect(QUEEN_URL=url), method)
     request.begin("q", None, routing_key="é", max_wait=5 * LONG, timeout=10 * LONG)
-    eventually(lambda: len(calls) >= 5)
+    wait_until(lambda: len(calls) >= 5)
     limits, keys = zip(*calls[:5], strict=True)
     assert set(keys) == {"é"} and 4000 * LONG < limits[-1] < limits[0] <= 5000 * LONG
 
@@ -139,7 +139,7 @@ def test_retries_keep_the_key_and_count_as_waiting(connect, moving_broker, metho
 def test_wait_limit_ends_the_retries(connect, moving_broker):
     client = connect(QUEEN_URL=moving_broker[0])
     # The first attempts may end before there is a session.
-    eventually(lambda: error_of(client.request, "q", None, max_wait=0.2, timeout=10 * LONG) == "service_overloaded")
+    wait_until(lambda: error_of(client.request, "q", None, max_wait=0.2, timeout=10 * LONG) == "service_overloaded")
 
 
 def error_of(method, *arguments, **options):

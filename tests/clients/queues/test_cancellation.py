@@ -8,11 +8,12 @@ from contextlib import aclosing, suppress
 from itertools import count
 
 import pytest
+from harness import HOST
 from queen_rpc import Client, SyncClient
 from queen_rpc._calls import Call
 from queen_rpc._pool import Pool
 from queen_rpc._timers import with_timeout
-from servers import HOST, LONG
+from servers import LONG
 
 
 async def read_all(items):

@@ -8,8 +8,9 @@ subscription or watch open. The step "close" closes the client. The services rep
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from harness import wait_until
 from queen_rpc import QueenError, SyncClient
-from servers import LONG, eventually
+from servers import LONG
 
 KINDS = ["stream", "reply", "jobs", "ephemeral"]
 
@@ -44,7 +45,7 @@ def start_handler(client, peer, name, queue):
 
 
 def wait_until_closing(peer, name):
-    eventually(lambda: not peer.members(f"{name}-reply", LONG))
+    wait_until(lambda: not peer.members(f"{name}-reply", LONG))
 
 
 @pytest.mark.parametrize("last", ["stream", "jobs"])
@@ -90,7 +91,7 @@ def test_time_limit_fails_handlers_that_wait_for_a_message(client, broker, peer,
         assert raised.value.code == "worker_lost"
     assert client.process.wait(LONG) == 0
     assert (broker.depth(queue)["pending"], broker.dead_letters(queue)) == (1, [])
-    assert eventually(lambda: peer.ephemeral.pop(f"{name}-ephemeral", timeout=LONG))
+    assert wait_until(lambda: peer.ephemeral.pop(f"{name}-ephemeral", timeout=LONG))
 
 
 def test_cancelled_handlers_that_wait_for_a_message_do_not_delay_sigterm(client, broker, peer, name, queue):

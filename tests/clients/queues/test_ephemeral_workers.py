@@ -3,8 +3,9 @@
 from typing import Any
 
 import pytest
+from harness import wait_until
 from remote import RemoteClient, RemoteJob
-from servers import Broker, Proxy, eventually
+from servers import Broker, Proxy
 from test_shared_acks import finish_behind_held_ack
 from test_workers import LONG_LEASE
 
@@ -26,7 +27,7 @@ def start_job(client: RemoteClient, queue: str, concurrency: int) -> RemoteJob:
 def assert_completed_without_another_run(client: RemoteClient, broker: Broker, queue: str) -> None:
     client.ephemeral.push(queue, "next")
     client.expect_job("next").finish()
-    eventually(lambda: depth(broker, queue)["bytes"] == 0)
+    wait_until(lambda: depth(broker, queue)["bytes"] == 0)
     assert client.jobs.empty()
     assert not any(depth(broker, queue)["drops"].values())
 
@@ -34,7 +35,7 @@ def assert_completed_without_another_run(client: RemoteClient, broker: Broker, q
 @pytest.mark.parametrize("error", [None, "permanent"])
 def test_late_job_runs_once_in_one_slot(client: RemoteClient, broker: Broker, name: str, error: str | None) -> None:
     job = start_job(client, name, concurrency=1)
-    eventually(lambda: depth(broker, name)["pending"])
+    wait_until(lambda: depth(broker, name)["pending"])
     job.finish(error=error)
     assert_completed_without_another_run(client, broker, name)
 
@@ -46,7 +47,7 @@ def test_redeliveries_of_a_running_job_take_no_slot(
     client.ephemeral.push(name, "slow")
     client.ephemeral.work(name, concurrency=2)
     job = client.expect_job("slow")
-    eventually(lambda: proxy.count("/pop") >= 4 or not client.jobs.empty())
+    wait_until(lambda: proxy.count("/pop") >= 4 or not client.jobs.empty())
     client.ephemeral.push(name, "other")
     client.expect_job("other").finish()
     job.finish()
@@ -55,7 +56,7 @@ def test_redeliveries_of_a_running_job_take_no_slot(
 
 def test_late_failure_ends_the_newest_lease(client: RemoteClient, proxy: Proxy, name: str) -> None:
     job = start_job(client, name, concurrency=2)
-    eventually(lambda: proxy.count("/pop") >= 3 or not client.jobs.empty())
+    wait_until(lambda: proxy.count("/pop") >= 3 or not client.jobs.empty())
     job.finish(error="failed")
     assert client.expect_job("slow").attempt >= 3
 
@@ -65,7 +66,7 @@ def test_redelivery_before_the_ack_arrives_does_not_run(
 ) -> None:
     proxy.held = "/ack"
     start_job(client, name, concurrency=3).finish()
-    eventually(lambda: proxy.count("/pop") >= 3)
+    wait_until(lambda: proxy.count("/pop") >= 3)
     proxy.held = None
     assert_completed_without_another_run(client, broker, name)
 
@@ -75,9 +76,9 @@ def test_redelivery_that_arrives_after_the_ack_does_not_run(
 ) -> None:
     proxy.held_response = b'"attempts":2'
     job = start_job(client, name, concurrency=2)
-    eventually(lambda: proxy.has_held_response)
+    wait_until(lambda: proxy.has_held_response)
     job.finish()
-    eventually(lambda: client.ephemeral.depth(name)["bytes"] == 0)
+    wait_until(lambda: client.ephemeral.depth(name)["bytes"] == 0)
     proxy.held_response = b""
     assert_completed_without_another_run(client, broker, name)
 
@@ -86,7 +87,7 @@ def test_late_success_completes_the_delivery_of_another_consumer(
     client: RemoteClient, broker: Broker, name: str
 ) -> None:
     job = start_job(client, name, concurrency=1)
-    eventually(lambda: client.ephemeral.pop(name, wait=1))
+    wait_until(lambda: client.ephemeral.pop(name, wait=1))
     job.finish()
     assert_completed_without_another_run(client, broker, name)
 
@@ -114,7 +115,7 @@ def test_successes_and_failures_share_requests_and_survive_a_lost_response(
     finish_behind_held_ack(proxy, *(job for job in jobs if job not in failed))
     for job in failed:
         job.finish(error="declined")
-    eventually(lambda: len([line for line in client.logs if "declined" in line]) == len(failed))
+    wait_until(lambda: len([line for line in client.logs if "declined" in line]) == len(failed))
     proxy.lose_response("/ack", containing=b"redelivered")
     proxy.held = None
     retries = [client.next_job() for _ in failed]
@@ -134,5 +135,5 @@ def test_close_releases_jobs_in_shared_requests(client: RemoteClient, broker: Br
     for _ in range(count):
         client.next_job()
     client.close_worker(timeout=0)
-    eventually(lambda: depth(broker, name)["pending"] == count)
+    wait_until(lambda: depth(broker, name)["pending"] == count)
     assert proxy.count("/ack") < count / 3

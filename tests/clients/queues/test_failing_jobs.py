@@ -3,8 +3,8 @@
 import time
 from zlib import crc32
 
+from harness import wait_until
 from remote import Writes
-from servers import eventually
 from test_workers import LONG_LEASE, assert_completed, effects, start_batch, step, wait_for_requests
 
 
@@ -31,7 +31,7 @@ def test_job_is_retried_twenty_times_by_default(client, broker, name):
             # A success keeps the worker from delaying its pops.
             broker.push(name, "good", partition="other")
         job.finish(error="declined" if job.payload == "bad" else None)
-    [letter] = eventually(lambda: broker.dead_letters(name))
+    [letter] = wait_until(lambda: broker.dead_letters(name))
     assert letter["retryCount"] == 20
     client.wait_for_log("attempt 21")
     [line] = [text.splitlines()[0] for text in client.logs if "attempt 21" in text]
@@ -40,7 +40,7 @@ def test_job_is_retried_twenty_times_by_default(client, broker, name):
 
 def test_invalid_jobs_do_not_delay_a_worker_if_retries_last_long(client, broker, name):
     def good_job_runs():
-        # With the worker's delay, each would take most of a second, which outlasts `eventually`.
+        # With the worker's delay, each would take most of a second, which outlasts `wait_until`.
         while not client.jobs.empty():
             if (job := client.next_job()).payload == "good":
                 return True
@@ -49,7 +49,7 @@ def test_invalid_jobs_do_not_delay_a_worker_if_retries_last_long(client, broker,
     client.push_many(name, [{"payload": "invalid", "partition": str(number)} for number in range(150)])
     client.push(name, "good", partition="last")
     client.work(name, concurrency=8, lease=LONG_LEASE)
-    eventually(good_job_runs)
+    wait_until(good_job_runs)
 
 
 def test_permanent_error_skips_the_retries(client, broker, name):
@@ -118,7 +118,7 @@ def test_job_that_ends_its_process_is_dead_lettered(connect, broker, queue):
                 job.finish()
             return not broker.depth(queue)["pending"]
 
-        eventually(has_ended)
+        wait_until(has_ended)
         client.kill()
         assert crashes <= 3
     [letter] = broker.dead_letters(queue)
@@ -130,7 +130,7 @@ def test_timed_out_handler_keeps_its_slot_and_lease_until_it_ends(client, broker
     client.work(queue, concurrency=1, lease=12, timeout=0.5)
     job = client.expect_job("hangs")
     broker.push(queue, "waits", partition="other")
-    eventually(job.is_cancelled)
+    wait_until(job.is_cancelled)
     client.wait_for_log("has not stopped")
     wait_for_requests(proxy, "/extend", 1)
     assert (broker.depth(queue)["processing"], broker.dead_letters(queue)) == (1, [])
@@ -149,7 +149,7 @@ def test_timed_out_handler_keeps_its_slot_and_lease_until_it_ends(client, broker
 def test_close_does_not_give_back_a_job_that_ignores_its_timeout(client, broker, queue):
     broker.push(queue, "hangs")
     client.work(queue, concurrency=1, lease=LONG_LEASE, timeout=0.5)
-    eventually(client.next_job().is_cancelled)
+    wait_until(client.next_job().is_cancelled)
     client.close_worker(timeout=0.1)
     assert broker.depth(queue)["processing"] == 1
 
@@ -169,7 +169,7 @@ def test_ephemeral_job_is_retried_after_its_timeout(client, name):
     client.ephemeral.push(name, 1)
     client.ephemeral.work(name, concurrency=1, timeout=0.1)
     job = client.next_job()
-    eventually(job.is_cancelled)
+    wait_until(job.is_cancelled)
     job.finish()
     assert client.next_job().attempt == 2
 

@@ -6,9 +6,10 @@ from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+from harness import HOST, wait_until
 from queen_rpc import ApplicationError, SyncClient
 from remote import RemoteError, Writes
-from servers import HOST, LONG, eventually
+from servers import LONG
 from test_workers import LONG_LEASE, effects, paused, step
 
 
@@ -32,7 +33,7 @@ def test_close_reports_and_gives_back_a_job_that_cannot_commit(client, broker, q
         client.next_job().finish(step(name, 1))
         client.wait_for_log("retrying")
         client.close_worker(timeout=0.1)
-        assert eventually(lambda: broker.api("GET", f"pop/queue/{queue}"))["messages"][0]["data"] == 1
+        assert wait_until(lambda: broker.api("GET", f"pop/queue/{queue}"))["messages"][0]["data"] == 1
     client.wait_for_log("close timed out; unfinished jobs: 1")
 
 
@@ -42,7 +43,7 @@ def test_losing_one_partition_of_a_lease_does_not_affect_the_other(client, broke
     lost, kept = client.next_job(), client.next_job()
     broker.api("POST", f"consumer-groups/g/queues/{queue}/partitions/{lost.partition}/seek", {"toEnd": True})
     kept.finish(step(name, "kept"))
-    eventually(lost.is_cancelled)
+    wait_until(lost.is_cancelled)
     lost.finish(step(name, "lost"))
     client.close_worker()
     assert effects(broker, name) == (["kept"], "kept", True)
@@ -88,7 +89,7 @@ def test_push_that_can_never_fit_fails_its_job(client, broker, queue, name):
     broker.push(queue, 1)
     client.work(queue, concurrency=1)
     client.next_job().finish(Writes().push(name, 1).push(name, 2))
-    [letter] = eventually(lambda: broker.dead_letters(queue))
+    [letter] = wait_until(lambda: broker.dead_letters(queue))
     assert "can never fit" in letter["errorMessage"]
 
 

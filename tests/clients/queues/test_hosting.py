@@ -1,16 +1,15 @@
 """Tests the jobs of SyncClient in web servers that fork or use greenlets."""
 
-import json
 import os
 import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from urllib.request import urlopen
 
 import pytest
+from harness import HOST, Http, wait_until
 from remote import HERE
-from servers import HOST, LONG, eventually
+from servers import LONG
 
 GUNICORN = "-m gunicorn --workers=2 --bind=fd://{fd} jobs_app".split()
 UWSGI = ["-c", "import pyuwsgi, sys; pyuwsgi.run(sys.argv[1:])"]
@@ -28,8 +27,7 @@ def test_every_process_pushes_and_jobs_run_once(broker, name, host):
     pids = []
 
     def get(number):
-        with urlopen(f"http://{HOST}:{listener.getsockname()[1]}/?{number}", timeout=LONG) as response:
-            body = json.load(response)
+        body = Http(f"http://{HOST}:{listener.getsockname()[1]}").get(f"/?{number}")
         assert body["key"] == str(number)
         return body["pid"]
 
@@ -42,7 +40,7 @@ def test_every_process_pushes_and_jobs_run_once(broker, name, host):
         env = os.environ | {"QUEEN_URL": broker.url, "NAME": name}
         server = subprocess.Popen(command, cwd=HERE, env=env, pass_fds=[listener.fileno()])
         try:
-            eventually(both_processes_have_pushed)
+            wait_until(both_processes_have_pushed)
             broker.wait_until_consumed(name)
             assert broker.value(name, "sum") == sum(range(len(pids)))
         finally:

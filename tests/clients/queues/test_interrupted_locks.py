@@ -6,8 +6,9 @@ import sys
 from contextlib import ExitStack, contextmanager
 
 import pytest
+from harness import wait_until
 from queen_rpc import Client, SyncClient
-from servers import LONG, eventually
+from servers import LONG
 from test_locks import SHORT_TTL_S, holders
 
 # The functions that the end of a block calls before it reaches the client's thread.
@@ -52,7 +53,7 @@ def test_interrupted_block_frees_its_lock(broker, name):
                 with interrupted_at(function), ExitStack() as stack:
                     stack.enter_context(new_lock())
             gc.collect()
-            eventually(lambda: not any(holders(broker, name) for name in names))
+            wait_until(lambda: not any(holders(broker, name) for name in names))
             assert holders(broker, name) and not outer.lost
 
 
@@ -62,6 +63,6 @@ def test_interrupted_async_block_frees_its_lock(broker, name):
             with interrupted_at("__aexit__"):
                 async with client.kv.lock(name, ttl=SHORT_TTL_S, timeout=LONG):
                     pass
-            await asyncio.to_thread(eventually, lambda: not holders(broker, name))
+            await asyncio.to_thread(wait_until, lambda: not holders(broker, name))
 
     asyncio.run(main())

@@ -5,9 +5,10 @@ import signal
 import threading
 
 import pytest
+from harness import wait_until
 from queen_rpc import Client, QueenError, SyncClient
 from remote import RemoteError, Writes
-from servers import LONG, eventually
+from servers import LONG
 
 TTL_S = 3600
 # The shortest with which a busy machine still renews a lock in time.
@@ -30,7 +31,7 @@ def delete(broker, name):
 def hold(client, name, **options):
     client.logs.clear()
     block = client.hold_lock.begin(name, **{"ttl": TTL_S} | options)
-    eventually(lambda: f"holding {name}" in client.logs or block.done())
+    wait_until(lambda: f"holding {name}" in client.logs or block.done())
     return block
 
 
@@ -50,7 +51,7 @@ def test_lock_has_one_holder_until_its_block_ends(connect, broker, proxy, name):
     assert fails(hold(second, name, wait=0.1), "lock_held")
     requests = proxy.count("/locks")
     waiting = second.hold_lock.begin(name, ttl=TTL_S, wait=LONG)
-    eventually(lambda: proxy.count("/locks") > requests + 1)
+    wait_until(lambda: proxy.count("/locks") > requests + 1)
     assert not second.logs
     token = end(first, name, block)
     second.wait_for_log("holding")
@@ -92,7 +93,7 @@ def test_acquire_whose_every_response_is_lost_is_released(client, broker, proxy,
     block = client.hold_lock.begin(name, ttl=TTL_S, timeout=SHORT_TTL_S)
     assert fails(block, "outcome_unknown") and holders(broker, name)
     proxy.held_response = b""
-    eventually(lambda: not holders(broker, name))
+    wait_until(lambda: not holders(broker, name))
     assert client.logs == []
 
 
@@ -101,9 +102,9 @@ def test_wait_outlasts_an_outage(client, broker, proxy, name):
     proxy.blocked = "/locks"
     block = client.hold_lock.begin(name, ttl=TTL_S, wait=LONG, timeout=1)
     # With its backoff, one request cannot make this many attempts within its timeout.
-    eventually(lambda: proxy.count("/locks") > 12 or block.done())
+    wait_until(lambda: proxy.count("/locks") > 12 or block.done())
     proxy.blocked = None
-    eventually(lambda: f"holding {name}" in client.logs or block.done())
+    wait_until(lambda: f"holding {name}" in client.logs or block.done())
     assert not block.done()
     end(client, name, block)
     assert holders(broker, name) == []
@@ -112,7 +113,7 @@ def test_wait_outlasts_an_outage(client, broker, proxy, name):
 def test_lock_is_renewed_despite_a_lost_response(client, broker, proxy, name):
     proxy.lose_response("/locks", b'"renewed"')
     block = hold(client, name, ttl=SHORT_TTL_S)
-    eventually(lambda: proxy.count("/locks") >= 6 or block.done())
+    wait_until(lambda: proxy.count("/locks") >= 6 or block.done())
     assert not acquire(broker, name)
     end(client, name, block)
     assert holders(broker, name) == []
@@ -160,13 +161,13 @@ def test_lock_that_cannot_be_renewed_ends_its_block(client, broker, proxy, name)
     block = hold(client, name, ttl=SHORT_TTL_S, timeout=2)
     proxy.blocked = "/locks"
     assert fails(block, "lock_lost")
-    eventually(lambda: acquire(broker, name))
+    wait_until(lambda: acquire(broker, name))
 
 
 def test_lock_that_expires_while_its_process_is_paused_is_reported(client, broker, name):
     block = hold(client, name, ttl=2)
     client.process.send_signal(signal.SIGSTOP)
-    eventually(lambda: acquire(broker, name))
+    wait_until(lambda: acquire(broker, name))
     client.process.send_signal(signal.SIGCONT)
     assert fails(block, "lock_lost")
     assert [holder["owner"] for holder in holders(broker, name)] == ["other"]
@@ -182,7 +183,7 @@ def test_cancellation_releases_the_lock(client, broker, proxy, name):
     client.logs.clear()
     proxy.held_response = b'"acquired":true'
     block = client.hold_lock.begin(name, ttl=TTL_S, timeout=LONG)
-    eventually(lambda: proxy.has_held_response)
+    wait_until(lambda: proxy.has_held_response)
     client.cancel_lock(name)
     assert fails(block, "cancelled")
     client.process.terminate()
@@ -196,7 +197,7 @@ def test_python_block_that_stalls_its_event_loop_learns_of_the_loss(broker, name
             for awaits in True, False:
                 with pytest.raises(QueenError, match="^lock_lost"):
                     async with client.kv.lock(name, ttl=1, wait=LONG) as lock:
-                        eventually(lambda: not holders(broker, name))
+                        wait_until(lambda: not holders(broker, name))
                         assert lock.lost
                         if awaits:
                             await asyncio.Event().wait()
@@ -223,7 +224,7 @@ def test_end_of_the_python_event_loop_releases_the_lock(broker, proxy, name, sta
         started = asyncio.Event()
         proxy.held_response = b'"acquired":true' if state == "acquiring" else b""
         task = asyncio.create_task(hold_in_background(started))
-        await asyncio.to_thread(eventually, lambda: started.is_set() or proxy.has_held_response)
+        await asyncio.to_thread(wait_until, lambda: started.is_set() or proxy.has_held_response)
         proxy.held_response = b""
         if state == "releasing":
             task.cancel()
@@ -235,7 +236,7 @@ def test_end_of_the_python_event_loop_releases_the_lock(broker, proxy, name, sta
 
 def test_interrupted_python_thread_releases_the_lock(broker, proxy, name):
     def interrupt():
-        eventually(lambda: proxy.has_held_response)
+        wait_until(lambda: proxy.has_held_response)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
     previous = signal.signal(signal.SIGINT, signal.default_int_handler)

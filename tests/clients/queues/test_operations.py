@@ -1,16 +1,11 @@
 """Pushes, keys, timers, transactions and ephemeral queues, and the settings that they share with calls."""
 
-import base64
-import hmac
 import itertools
-import json
-import subprocess
-import time
-from contextlib import closing
 
 import pytest
+from harness import HOST, reserve_port, token, wait_until
 from remote import RemoteError, Writes
-from servers import HOST, LONG, Broker, eventually, reserve_port
+from servers import LONG, Broker
 
 REQUESTS_MAX = 128
 SECRET = "a secret that only this test uses"
@@ -28,16 +23,7 @@ def assert_unavailable(client):
         # On a busy machine, the time can end before the first attempt has.
         return str(failure.value).startswith("unavailable: ")
 
-    eventually(is_unavailable)
-
-
-def token(secret):
-    def encode(data):
-        return base64.urlsafe_b64encode(data).rstrip(b"=")
-
-    parts = {"alg": "HS256", "typ": "JWT"}, {"sub": "test", "role": "admin", "exp": int(time.time()) + 3600}
-    signed = b".".join(encode(json.dumps(part).encode()) for part in parts)
-    return (signed + b"." + encode(hmac.digest(secret.encode(), signed, "sha256"))).decode()
+    wait_until(is_unavailable)
 
 
 def test_pushes_have_a_partition_key_and_ttl(client, broker, name):
@@ -49,7 +35,7 @@ def test_pushes_have_a_partition_key_and_ttl(client, broker, name):
     assert broker.stored(name, "a") == [1, 3]
     assert client.push_many(name, []) == []
     client.push(name, "expires", ttl=0.05)
-    eventually(lambda: broker.depth(name)["pending"] == 2)
+    wait_until(lambda: broker.depth(name)["pending"] == 2)
 
 
 def test_values_and_names_arrive_unchanged(client, name):
@@ -162,7 +148,7 @@ def test_keys(client, broker, name):
     with fails_with("invalid"):
         client.kv.put(name, "key", "has no lifetime")
     client.kv.put(name, "key", 4, ttl=0.5)
-    eventually(lambda: client.kv.get(name, "key") is None)
+    wait_until(lambda: client.kv.get(name, "key") is None)
 
 
 def test_timers(client, broker, name):
@@ -170,7 +156,7 @@ def test_timers(client, broker, name):
     # The second use of a key must not count as a duplicate.
     for count in (1, 2):
         client.schedule(name, VALUES, key="soon", delay=0.05, partition="a")
-        eventually(lambda count=count: broker.stored(name, "a") == [VALUES] * count)
+        wait_until(lambda count=count: broker.stored(name, "a") == [VALUES] * count)
     assert [client.cancel_timer(name, "late") for _ in range(2)] == [True, False]
 
 
@@ -190,7 +176,7 @@ def test_one_method_reaches_other_routes(client, broker, name):
     assert [each["queue"] for each in partitions] == [name]
     client.http("PUT", f"/api/v1/kv/{name}/key", {"value": 1, "ttlSeconds": 3600})
     assert broker.value(name, "key") == 1
-    with fails_with(broker.request("GET", "/api/v1/absent")[1]["code"]):
+    with fails_with(broker.http.request("GET", "absent").json()["code"]):
         client.http("GET", "/api/v1/absent")
 
 
@@ -209,7 +195,7 @@ def test_ephemeral_operations(client, name):
     ephemeral.reset(name)
     assert ephemeral.pop(name, group="g") == []
     waiting = ephemeral.pop.begin(name, group="g", wait=LONG, auto_ack=True)
-    eventually(lambda: ephemeral.depth(name)["waiting"])
+    wait_until(lambda: ephemeral.depth(name)["waiting"])
     ephemeral.push(name, 5)
     assert waiting.result(LONG)[0]["payload"] == 5
     assert len(ephemeral.queues(prefix=name)["queues"]) == 1
@@ -279,7 +265,7 @@ def test_requests_beyond_the_limit_wait_except_those_of_workers(client, broker, 
     job = client.next_job()
     proxy.held = "/push"
     pushes = [client.ephemeral.push.begin(name, number, timeout=LONG) for number in range(REQUESTS_MAX + 20)]
-    eventually(lambda: proxy.count("/push") == REQUESTS_MAX)
+    wait_until(lambda: proxy.count("/push") == REQUESTS_MAX)
     with fails_with("unavailable"):
         client.kv.put(name, "key", 1, ttl=3600, timeout=0.5)
     assert client.ephemeral.pop(name, wait=0.01) == []
@@ -290,35 +276,30 @@ def test_requests_beyond_the_limit_wait_except_those_of_workers(client, broker, 
 
 
 def test_tls_tenant_and_token_renewal(connect, tmp_path, name):
-    command = (
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out cert -subj /CN=queen"
-    )
-    subprocess.run([*command.split(), "-addext", f"subjectAltName=IP:{HOST}"], cwd=tmp_path, check=True)
-    settings = {"QUEEN_TLS_CERT": tmp_path / "cert", "QUEEN_TLS_KEY": tmp_path / "key", "QUEEN_DURABLE": "off"}
-    settings |= {
+    settings = {
         "JWT_ENABLED": "on",
         "JWT_SECRET": SECRET,
         "JWT_TRUST_TENANT_HEADER": "on",
         "QUEEN_TENANCY_HEADER": "on",
     }
     token_file = tmp_path / "token"
-    token_file.write_text(token(SECRET))
-    with closing(Broker(tmp_path / "data", **settings)) as broker:
-        env = {"QUEEN_URL": f"https://{HOST}:{broker.port}", "QUEEN_TOKEN_FILE": token_file}
+    token_file.write_text(token(SECRET, sub="test", role="admin"))
+    with Broker(has_tls=True, **settings) as broker:
+        env = {"QUEEN_URL": broker.url, "QUEEN_TOKEN_FILE": token_file}
         env["QUEEN_TENANT"] = "00000000-0000-0000-0000-000000000001"
         # This client does not trust the certificate.
         assert_unavailable(connect(**env))
-        client = connect(**env, CA_FILE=tmp_path / "cert")
+        client = connect(**env, CA_FILE=broker.env["QUEEN_TLS_CERT"])
         client.ephemeral.work(name, concurrency=1)
 
         broker.kill()
         broker.env["JWT_SECRET"] = SECRET.upper()
-        token_file.write_text(token(SECRET.upper()))
+        token_file.write_text(token(SECRET.upper(), sub="test", role="admin"))
         broker.start()
         client.ephemeral.push(name, 1, timeout=LONG)
         client.expect_job(1)
 
 
-def test_work_fails_if_durable_queues_are_off(connect, tmp_path, name):
-    with closing(Broker(tmp_path, QUEEN_DURABLE="off")) as broker, fails_with("durable_unavailable"):
+def test_work_fails_if_durable_queues_are_off(connect, name):
+    with Broker() as broker, fails_with("durable_unavailable"):
         connect(QUEEN_URL=broker.url).work(name, concurrency=1)

@@ -14,9 +14,10 @@ from uuid import UUID
 
 import aiohttp
 import pytest
+from harness import wait_until
 from pydantic import BaseModel
 from queen_rpc import Client, EphemeralJob, Job, QueenError, SyncClient, Transaction
-from servers import LONG, eventually
+from servers import LONG
 from test_workers import paused
 
 
@@ -44,9 +45,9 @@ def test_annotation_validates_payloads(client, broker, queue, name):
     client.ephemeral.push(name, [order], timeout=LONG)
     client.work(queue, durable, concurrency=1)
     client.ephemeral.work(name, ephemeral, concurrency=1)
-    eventually(lambda: len(orders) == 2)
+    wait_until(lambda: len(orders) == 2)
     assert orders == [order, order]
-    [letter] = eventually(lambda: broker.dead_letters(queue))
+    [letter] = wait_until(lambda: broker.dead_letters(queue))
     assert letter["errorMessage"].startswith("invalid payload: due: ")
     assert "secret" not in letter["errorMessage"]
 
@@ -75,7 +76,7 @@ def test_number_in_a_query_is_a_name(client, broker, queue):
     assert client.ephemeral.pop(queue, partition=7, group=7, timeout=LONG)
     broker.push(queue, 0)
     client.work(queue, lambda job: 1 / job.payload, concurrency=1, group=7, lease=3600)
-    [letter] = eventually(lambda: broker.dead_letters(queue))
+    [letter] = wait_until(lambda: broker.dead_letters(queue))
     assert letter["consumerGroup"] == "7"
 
 
@@ -97,7 +98,7 @@ def test_read_that_meets_a_pause_spends_no_retry(client, broker, queue, name, ca
     client.work(queue, lambda job: job.put(name, "key", client.kv.get(name, "key", 0) + 1, ttl=None), concurrency=1)
     with paused(broker, "kv"):
         client.push(queue, 1, timeout=LONG)
-        eventually(lambda: "kv_disabled" in caplog.text)
+        wait_until(lambda: "kv_disabled" in caplog.text)
     broker.wait_until_consumed(queue)
     assert not broker.dead_letters(queue)
     assert broker.value(name, "key") == 1
@@ -258,4 +259,4 @@ def test_exit_without_close_spends_no_retry(broker, queue, setup):
         process.stdout.readline()
         broker.push(queue, "late")
         assert "the worker stops" in process.stderr.readline()
-        assert eventually(lambda: broker.api("GET", f"pop/queue/{queue}"))["messages"][0]["data"] == "late"
+        assert wait_until(lambda: broker.api("GET", f"pop/queue/{queue}"))["messages"][0]["data"] == "late"

@@ -4,8 +4,9 @@ import subprocess
 import sys
 
 import pytest
+from harness import wait_until
 from remote import HERE, NODE, Writes
-from servers import LONG, eventually
+from servers import LONG
 from test_workers import LONG_LEASE, assert_completed, start_batch, wait_for_requests
 
 WORKER_REQUESTS_MAX = 64
@@ -28,7 +29,7 @@ def finish_behind_held_ack(proxy, first, *others):
     """Finishes the other jobs while the ack of the first waits in the proxy."""
     proxy.held = "/ack"
     first.finish()
-    eventually(lambda: proxy.count("/ack"))
+    wait_until(lambda: proxy.count("/ack"))
     for job in others:
         job.finish()
     # The response to this command follows the end of those handlers, except for blocking ones.
@@ -98,9 +99,9 @@ def test_ack_that_pops_waits_longer_than_other_requests(client, broker, proxy, q
     broker.push(queue, 2, partition="b")
     proxy.held = "/ack/next|/push"
     first.finish()
-    eventually(lambda: proxy.count("/ack/next"))
+    wait_until(lambda: proxy.count("/ack/next"))
     client.push.begin(name, 1, timeout=LONG)
-    eventually(lambda: proxy.count("/push") > 1)
+    wait_until(lambda: proxy.count("/push") > 1)
     assert proxy.count("/ack/next") == 1
     proxy.held = None
     assert client.expect_job(2).attempt == 1
@@ -148,7 +149,7 @@ def test_job_keeps_its_slot_until_its_ack_and_sigterm_waits_for_that(client, bro
     client.serve(name, concurrency=1)
     finish_behind_held_ack(proxy, *jobs)
     client.process.terminate()
-    eventually(lambda: not broker.api("GET", f"ephemeral/queues/{name}/members")["members"])
+    wait_until(lambda: not broker.api("GET", f"ephemeral/queues/{name}/members")["members"])
     assert broker.depth(queue)["processing"] == 3
     proxy.held = None
     assert client.process.wait(LONG) == 0
@@ -171,7 +172,7 @@ def test_close_does_not_release_a_job_whose_ack_is_in_progress(client, broker, p
     [job] = start_jobs(client, broker, queue, 1)
     proxy.held = "/ack/next"
     job.finish()
-    eventually(lambda: proxy.count(proxy.held))
+    wait_until(lambda: proxy.count(proxy.held))
     client.close_worker(timeout=0)
     assert not proxy.count("/ack/batch")
     proxy.held = None
@@ -189,7 +190,7 @@ def test_requests_that_are_not_shared_are_limited(client, broker, proxy, name):
     writes = Writes().push(f"{name}-results", 1).kv({"op": "get", "ns": name, "key": "key"})
     for job in jobs:
         job.finish(writes, error="declined" if job.payload % 2 else None)
-    eventually(lambda: proxy.count(proxy.held) >= WORKER_REQUESTS_MAX)
+    wait_until(lambda: proxy.count(proxy.held) >= WORKER_REQUESTS_MAX)
     wait_for_requests(proxy, "/extend", 1)
     sent = proxy.count(proxy.held)
     # On a busy machine, a held request can time out, and another then takes its place.

@@ -1,7 +1,7 @@
 """An operator skips or retries one of several jobs that share a lease."""
 
 import pytest
-from servers import eventually
+from harness import wait_until
 from test_workers import assert_completed, effects, step, wait_for_requests
 
 # The shortest with which a busy machine still renews a lease in time.
@@ -42,7 +42,7 @@ def test_only_the_skipped_and_the_retried_job_are_cancelled(client, broker, queu
     unblock(broker, queue, "skip", "a")
     unblock(broker, queue, "retry", "b")
     for partition in "ab":
-        eventually(jobs[partition].is_cancelled)
+        wait_until(jobs[partition].is_cancelled)
         jobs[partition].finish(step(name, partition))
     client.expect_job("b0").finish()
     for partition in "cd":
@@ -59,11 +59,11 @@ def test_rest_of_a_batch_runs_after_a_skip_that_keeps_the_lease(client, broker, 
     for still_leased in 2, 1:
         assert unblock(broker, queue, "skip", "a", ends_lease=False)["stillLeased"] == still_leased
     if end == "is_cancelled":
-        eventually(jobs["a"].is_cancelled)
+        wait_until(jobs["a"].is_cancelled)
     jobs["a"].finish(step(name, 1), error="declined" if end == "fails" else None)
     # The other job keeps the lease from expiring.
     client.expect_job("a2").finish()
-    eventually(lambda: broker.depth(queue)["pending"] == 3)
+    wait_until(lambda: broker.depth(queue)["pending"] == 3)
     assert not jobs["b"].is_cancelled()
     assert effects(broker, name) == ([], None, False)
 
@@ -72,7 +72,7 @@ def test_renewal_that_overtakes_the_response_to_an_ack_cancels_nothing(client, b
     jobs = start_jobs(client, broker, queue, "ab")
     proxy.held_response = b'"type":"ack"'
     jobs["a"].finish(step(name, 1))
-    eventually(lambda: proxy.has_held_response)
+    wait_until(lambda: proxy.has_held_response)
     wait_for_requests(proxy, "/extend", 2)
     proxy.held_response = b""
     jobs["b"].finish()

@@ -5,8 +5,9 @@ import time
 from contextlib import contextmanager
 
 import pytest
+from harness import wait_until
 from remote import Writes
-from servers import LONG, eventually
+from servers import LONG
 
 OUTAGE_S = float(os.environ.get("QUEEN_TEST_OUTAGE_SECONDS", 0))
 # A job that the worker fails to give back stays leased until the test has timed out.
@@ -56,7 +57,7 @@ def assert_completed(broker, queue):
 
 def wait_for_requests(proxy, pattern, count):
     target = proxy.count(pattern) + count
-    eventually(lambda: proxy.count(pattern) >= target)
+    wait_until(lambda: proxy.count(pattern) >= target)
 
 
 def start_batch(client, broker, queue, *payloads):
@@ -198,10 +199,10 @@ def test_nothing_is_committed_after_the_lease_is_lost(client, broker, proxy, que
     broker.push(queue, 1)
     client.work(queue, concurrency=1, lease=1)
     job = client.next_job()
-    eventually(lambda: broker.api("GET", f"pop/queue/{queue}?leaseSeconds={LONG_LEASE}"))
+    wait_until(lambda: broker.api("GET", f"pop/queue/{queue}?leaseSeconds={LONG_LEASE}"))
     if is_told:
         proxy.blocked = None
-        eventually(job.is_cancelled)
+        wait_until(job.is_cancelled)
     job.finish(step(name, 1))
     client.wait_for_log("lost the lease")
     broker.push(queue, 2, partition="other")
@@ -215,7 +216,7 @@ def test_sigterm_finishes_running_jobs_and_gives_back_the_others(client, broker,
     # The end of this service shows that the signal has been handled.
     client.serve(name, concurrency=1)
     client.process.terminate()
-    eventually(lambda: not broker.api("GET", f"ephemeral/queues/{name}/members")["members"])
+    wait_until(lambda: not broker.api("GET", f"ephemeral/queues/{name}/members")["members"])
     assert client.kv.get(name, "key") is None, "a running handler can still read"
     job.finish(step(name, 1))
     assert client.process.wait(LONG) == 0
@@ -227,7 +228,7 @@ def test_sigterm_finishes_running_jobs_and_gives_back_the_others(client, broker,
 def test_idle_worker_exits_without_waiting_for_its_pops(client, broker, queue, name):
     client.work(queue, concurrency=4)
     client.ephemeral.work(name, concurrency=4)
-    eventually(lambda: broker.depth(queue)["waiting"] and client.ephemeral.depth(name)["waiting"])
+    wait_until(lambda: broker.depth(queue)["waiting"] and client.ephemeral.depth(name)["waiting"])
     with broker.frozen():
         client.process.terminate()
         assert client.process.wait(LONG) == 0
@@ -239,8 +240,8 @@ def test_close_gives_back_a_job_that_does_not_end(client, broker, queue):
     client.work(queue, concurrency=1, lease=LONG_LEASE)
     job = client.next_job()
     client.close_worker(timeout=0.1)
-    eventually(job.is_cancelled)
-    assert eventually(lambda: broker.api("GET", f"pop/queue/{queue}"))["messages"][0]["data"] == 1
+    wait_until(job.is_cancelled)
+    assert wait_until(lambda: broker.api("GET", f"pop/queue/{queue}"))["messages"][0]["data"] == 1
 
 
 @pytest.mark.parametrize("outage", ["broker", "postgres", "pops"])
@@ -254,7 +255,7 @@ def test_outage_is_logged_once_and_work_resumes(client, broker, postgres, proxy,
         jobs[0].finish(step(name, 1))
         client.wait_for_log("retrying")
         attempts = proxy.connections + len(proxy.requests)
-        eventually(lambda: proxy.connections + len(proxy.requests) >= attempts + 3)
+        wait_until(lambda: proxy.connections + len(proxy.requests) >= attempts + 3)
         time.sleep(max(0, end - time.monotonic()))
     broker.wait_until_healthy()
     jobs[1].finish(step(name, 1))
@@ -273,7 +274,7 @@ def test_step_is_applied_once_if_its_response_is_lost(client, broker, proxy, que
         job = job if number == 1 else client.expect_job(number)
         proxy.lose_response("/transaction")
         job.finish(step(name, number))
-    eventually(lambda: sum("either committed" in line and "outcome_unknown" in line for line in client.logs) == 3)
+    wait_until(lambda: sum("either committed" in line and "outcome_unknown" in line for line in client.logs) == 3)
     assert_completed(broker, queue)
     assert broker.stored(name) == [1, 2, 3]
 
@@ -313,7 +314,7 @@ def test_workers_hold_only_the_partitions_that_they_work_on(connect, broker, que
             running.append(started.get(timeout=LONG))
         assert all(sum(job.client is worker for job in running) <= 2 for worker in workers)
         assert len({job.partition for job in running}) == len(running)
-        eventually(lambda: leased() == {job.partition for job in running})
+        wait_until(lambda: leased() == {job.partition for job in running})
         assert started.empty()
         # The first job is slow: it ends after all other partitions.
         job = running.pop(min(1, len(running) - 1))
@@ -334,7 +335,7 @@ def test_busy_partition_does_not_starve_another(client, broker, queue):
     client.work(queue, concurrency=1)
     assert not other_partition_runs()
     broker.push(queue, "other", partition="other")
-    eventually(other_partition_runs)
+    wait_until(other_partition_runs)
 
 
 def test_rest_of_a_slow_batch_is_released_without_counting_a_delivery(client, broker, proxy, queue):
@@ -381,9 +382,9 @@ def test_ephemeral_worker_pops_only_for_free_slots(client, broker, name):
     retried.finish()
     client.expect_job(3).finish()
     client.expect_job(4).finish()
-    eventually(lambda: depth()["waiting"])
+    wait_until(lambda: depth()["waiting"])
     client.process.terminate()
-    eventually(lambda: not depth()["waiting"])
+    wait_until(lambda: not depth()["waiting"])
     slow.finish()
     assert client.process.wait(LONG) == 0
     assert depth()["bytes"] == 0

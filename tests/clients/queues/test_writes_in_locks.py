@@ -5,8 +5,9 @@ import re
 from contextlib import suppress
 
 import pytest
+from harness import wait_until
 from queen_rpc import Client, Job, SyncClient, Transaction
-from servers import LONG, eventually
+from servers import LONG
 
 OPTIONS = {"ttl": 3600, "timeout": LONG}
 REMEDY = r"lock\.commit.*job\.incr"
@@ -86,7 +87,7 @@ def test_lock_rejects_only_the_writes_that_its_block_encloses(broker, name):
         job, is_held, may_end = Job(None), asyncio.Event(), asyncio.Event()
         async with Client(broker.url) as client:
             holder = asyncio.create_task(hold(client, job, is_held, may_end))
-            await asyncio.to_thread(eventually, lambda: is_held.is_set() or holder.done())
+            await asyncio.to_thread(wait_until, lambda: is_held.is_set() or holder.done())
             job.push(name, "beside")
             may_end.set()
             await holder

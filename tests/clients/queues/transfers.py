@@ -17,9 +17,10 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
+from harness import wait_until
 from queen_rpc import QueenError, SyncClient
 from remote import HERE, NODE
-from servers import LONG, Proxy, cluster, eventually
+from servers import LONG, Proxy, cluster
 
 ACCOUNTS = [f"account-{number}" for number in range(32)]
 WORKERS = [[sys.executable, HERE / "transfer_worker.py"], [NODE, HERE / "transfer_worker.mjs"]] * 2
@@ -65,7 +66,7 @@ def produce(urls, stopping):
                 transfer = {"id": len(transfers), "from": source, "to": target, "amount": random.randint(1, 1000)}
                 transfers.append(transfer)
                 items.append({"payload": transfer, "partition": source, "key": str(transfer["id"])})
-            eventually(lambda items=items: try_push(items))
+            wait_until(lambda items=items: try_push(items))
     return transfers
 
 
@@ -73,13 +74,13 @@ def inject_faults(seconds, servers, workers, proxies):
     """Kills each server in turn, at least once, and workers in between. Returns the number of servers killed."""
 
     def ledger_size():
-        return proxies[0].broker.request("GET", "/api/v1/resources/queues/ledger/depth")[1].get("pending", 0)
+        return proxies[0].broker.http.request("GET", "resources/queues/ledger/depth").json().get("pending", 0)
 
     def wait_for_steps():
         for proxy in proxies:
             proxy.lose_response("/transaction")
-        target = eventually(ledger_size) + 50
-        eventually(lambda: ledger_size() >= target)
+        target = wait_until(ledger_size) + 50
+        wait_until(lambda: ledger_size() >= target)
 
     deadline = time.monotonic() + seconds
     victims = itertools.cycle(workers)
@@ -97,7 +98,7 @@ def inject_faults(seconds, servers, workers, proxies):
 def drain(broker):
     """Waits for as long as the backlog shrinks, which is slow on a busy machine."""
     while backlog := broker.depth("transfers")["pending"]:
-        eventually(lambda: broker.depth("transfers")["pending"] < backlog)
+        wait_until(lambda: broker.depth("transfers")["pending"] < backlog)
 
 
 def check(broker, transfers):

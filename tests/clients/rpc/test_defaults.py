@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import contextvars
 import functools
-import hmac
 import json
 import os
 import queue
@@ -24,13 +22,15 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NewType
 from unittest.mock import patch
 
+import harness
 import numpy
 import pydantic
 import pydantic.v1
 import pytest
+from harness import Broker, wait_until
 from queen_rpc import Client, QueenError, SyncClient
 from queen_rpc._tokens import TokenSource
-from test_sync_client import LONG, eventually, fixtures
+from test_sync_client import LONG, fixtures
 from typing_extensions import TypeAliasType
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ assert (signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)) == (s
 @pytest.mark.parametrize("kind", ["async", "sync"])
 @pytest.mark.parametrize("signals", [[signal.SIGTERM], [signal.SIGINT], [signal.SIGINT, signal.SIGINT]])
 def test_run_drains_at_a_signal_and_ends_only_at_a_second_interrupt(client, queen_url, kind, signals):
-    eventually(lambda: check_signals(client, queen_url, kind, signals))
+    wait_until(lambda: check_signals(client, queen_url, kind, signals))
 
 
 def check_signals(client, queen_url, kind, signals):
@@ -90,7 +90,7 @@ def check_signals(client, queen_url, kind, signals):
             worker.send_signal(signals[0])
             time.sleep(0.01)  # Signals that are pending together would arrive as one.
             worker.send_signal(signals[0])  # As a launcher does.
-            eventually(lambda: not client.members("q"))
+            wait_until(lambda: not client.members("q"))
             with contextlib.suppress(subprocess.TimeoutExpired):
                 assert worker.wait(0.6) == -signal.SIGINT and time.monotonic() - signalled_at >= 0.5
                 return False
@@ -250,10 +250,10 @@ def test_run_logs_the_streams_that_it_cuts_at_its_timeout(client, queen_url, kin
     command = [sys.executable, "-c", STREAMING_WORKER, kind]
     with subprocess.Popen(command, env=environment(queen_url), stderr=subprocess.PIPE, text=True) as worker:
         try:
-            eventually(lambda: client.members("q", LONG) or worker.poll() is not None)
+            wait_until(lambda: client.members("q", LONG) or worker.poll() is not None)
             parts = client.request_stream("q", None, 10 * LONG)
             assert next(parts) == 1
-            eventually(lambda: worker.terminate() or worker.poll() is not None)  # `run` may not have started.
+            wait_until(lambda: worker.terminate() or worker.poll() is not None)  # `run` may not have started.
             assert "'q': close timed out; cancelled calls and streams: 1;" in worker.stderr.read()
             assert (worker.returncode, code_of(next, parts)) == (0, "worker_lost")
         finally:
@@ -295,25 +295,15 @@ SECRET = "0123456789abcdef" * 2
 
 
 @pytest.fixture
-def secured_url(tmp_path):
-    ready = tmp_path / "ready"
-    settings = {"PORT": "0", "QUEEN_DURABLE": "off", "QUEEN_READY_FILE": str(ready), "QUEEN_SHARDS": "1"}
-    settings |= {"QUEEN_PIN": "off", "JWT_ENABLED": "on", "JWT_SECRET": SECRET, "PATH": os.environ["PATH"]}
-    with subprocess.Popen([os.getenv("QUEEN_BROKER", "queen")], env=settings) as broker:
-        try:
-            eventually(lambda: ready.exists() and ready.read_text())
-            yield ready.read_text().strip()
-        finally:
-            broker.kill()
+def secured_url():
+    with Broker(os.getenv("QUEEN_BROKER", "queen"), {"JWT_ENABLED": "on", "JWT_SECRET": SECRET}, stderr=None) as broker:
+        yield broker.url
 
 
 def make_token(lifetime_s):
     """The library takes the lifetime from `iat`, so a slow machine does not let the token expire."""
-    encode = lambda data: base64.urlsafe_b64encode(data).rstrip(b"=")
     expiry = int(time.time()) + 600
-    claims = {"sub": "ada", "role": "admin", "exp": expiry, "iat": expiry - lifetime_s}
-    text = b".".join(encode(json.dumps(part).encode()) for part in ({"alg": "HS256"}, claims))
-    return (text + b"." + encode(hmac.digest(SECRET.encode(), text, "sha256"))).decode()
+    return harness.token(SECRET, sub="ada", role="admin", exp=expiry, iat=expiry - lifetime_s)
 
 
 def test_token_function_is_retried_and_renewed_without_blocking(secured_url):
@@ -331,7 +321,7 @@ def test_token_function_is_retried_and_renewed_without_blocking(secured_url):
         assert client.request("q", None, LONG) == "ada"
         tokens.put(renewed := make_token(600))
         (connection,) = client._client._connections.values()
-        eventually(lambda: connection.session.token == renewed)
+        wait_until(lambda: connection.session.token == renewed)
 
 
 def test_rejected_token_of_an_async_function_is_replaced(secured_url):
@@ -344,7 +334,7 @@ def test_rejected_token_of_an_async_function_is_replaced(secured_url):
         with pytest.raises(QueenError) as raised:
             client.members("q", LONG)
         assert raised.value.status == 401
-        eventually(lambda: not code_of(client.members, "q"))
+        wait_until(lambda: not code_of(client.members, "q"))
 
 
 def test_event_loops_share_a_token_until_it_is_due(secured_url):
@@ -362,7 +352,7 @@ def test_event_loops_share_a_token_until_it_is_due(secured_url):
         asyncio.run(use())
     assert len(tokens) == 1
     with patch("queen_rpc._tokens.time", lambda: time.time() + 400):
-        eventually(lambda: asyncio.run(use()) or len(tokens) == 2)
+        wait_until(lambda: asyncio.run(use()) or len(tokens) == 2)
 
 
 def test_new_event_loop_calls_a_token_function_that_has_failed(secured_url):
@@ -466,7 +456,7 @@ def test_previous_token_opens_sessions_while_its_renewal_fails(secured_url, monk
 
     async def start_renewal(source):
         source.settings.token_due_at = 0
-        await asyncio.to_thread(eventually, lambda: source.lock.locked() or source.error)
+        await asyncio.to_thread(wait_until, lambda: source.lock.locked() or source.error)
 
     async def main():
         async with Client(secured_url, token=get_token) as client:
@@ -479,14 +469,14 @@ def test_previous_token_opens_sessions_while_its_renewal_fails(secured_url, monk
             assert not (hangs and refresh.called), "the session has waited for the renewal"
             await client.ephemeral.push("jobs", 1, timeout=LONG)
             tokens.append(renewed := make_token(599))
-            await asyncio.to_thread(eventually, lambda: connection.session.token == renewed)
+            await asyncio.to_thread(wait_until, lambda: connection.session.token == renewed)
             if hangs:  # `close` must cancel a renewal that has started without a session.
                 connection.settings.token_due_at = 0
                 connection.session.abort("lost")
                 await client.members("q", LONG)
                 await start_renewal(connection.tokens)
         loop = asyncio.get_running_loop()
-        await asyncio.to_thread(eventually, lambda: len(asyncio.all_tasks(loop)) == 1)
+        await asyncio.to_thread(wait_until, lambda: len(asyncio.all_tasks(loop)) == 1)
 
     asyncio.run(main())
 
@@ -547,10 +537,10 @@ def test_token_file_is_read_again_while_run_continues(secured_url, tmp_path, mon
         running = threads.submit(client.run)
         assert code_of(client.members, "q", LONG) == "unauthorized"
         path.write_text(make_token(1) + "\n")
-        eventually(lambda: not code_of(client.members, "q"))
+        wait_until(lambda: not code_of(client.members, "q"))
         path.write_text(renewed := make_token(600))
         (connection,) = client._client._connections.values()
-        eventually(lambda: connection.session.token == renewed)
+        wait_until(lambda: connection.session.token == renewed)
         assert not running.done()
 
 
@@ -635,7 +625,7 @@ def test_call_with_a_timeout_outlives_its_cancelled_blocking_handler(client):
 
     def inner(_):
         started.set()
-        eventually(lambda: contexts[0].cancelled)
+        wait_until(lambda: contexts[0].cancelled)
 
     def outer(_, context):
         contexts.append(context)

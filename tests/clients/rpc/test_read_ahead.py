@@ -7,10 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
+from harness import wait_until
 from queen_rpc import ApplicationError, GapError, QueenError
 from queen_rpc._members import BUFFER_MESSAGES
 from queen_rpc._streams import CREDIT_BYTES_MIN
-from test_sync_client import LONG, eventually, fixtures, receive
+from test_sync_client import LONG, fixtures, receive
 
 queen_url, client = fixtures["queen_url"], fixtures["client"]
 
@@ -46,7 +47,7 @@ def test_calls_of_several_threads_share_a_switch(client, monkeypatch):
     with ThreadPoolExecutor(16) as threads, busy_loop(client):
         switches = count_switches(client, monkeypatch)
         replies = threads.map(lambda number: client.request("q", number, LONG), range(16))
-        eventually(lambda: len(submitted) == 16)
+        wait_until(lambda: len(submitted) == 16)
     assert (list(replies), len(switches)) == (list(range(16)), 1)
 
 
@@ -55,12 +56,12 @@ def test_results_of_blocking_handlers_share_a_switch(client, monkeypatch):
     service = client.serve("q", lambda number: started.append(number) or may_return.wait(LONG), concurrency=16)
     with ThreadPoolExecutor(16) as threads:
         replies = threads.map(lambda number: client.request("q", number, LONG), range(16))
-        eventually(lambda: len(started) == 16)
+        wait_until(lambda: len(started) == 16)
         with busy_loop(client):
             switches = count_switches(client, monkeypatch)
             may_return.set()
-            eventually(lambda: switches)
-            eventually(lambda: len(switches) > 1 or len(service._service._threads._ended) == 16)
+            wait_until(lambda: switches)
+            wait_until(lambda: len(switches) > 1 or len(service._service._threads._ended) == 16)
     assert (list(replies), len(switches)) == ([True] * 16, 1)
 
 
@@ -89,7 +90,7 @@ def test_waiting_messages_share_a_switch(client, monkeypatch):
     news = client.subscribe("news")
     receive(client, news, range(500))
     assert news.next(LONG) == 0
-    eventually(lambda: len(news._inbox.items) >= 255)
+    wait_until(lambda: len(news._inbox.items) >= 255)
     switches = count_switches(client, monkeypatch)
     assert [news.next(LONG) for _ in range(255)] == list(range(1, 256))
     assert not switches
@@ -117,7 +118,7 @@ def test_messages_that_expire_after_they_were_read_ahead_become_a_gap(client, mo
         "POST", "/api/v1/ephemeral/push", {"queue": "news", "publish": True, "messages": messages}, timeout=LONG
     )
     assert news.next(LONG) == 0
-    eventually(lambda: len(news._inbox.items) >= 255)
+    wait_until(lambda: len(news._inbox.items) >= 255)
     for module in "_inbox", "_members":
         monkeypatch.setattr(f"queen_rpc.{module}.monotonic", lambda: time.monotonic() + 1000)
     client.publish("news", "last", ttl=3600, timeout=LONG)
@@ -160,7 +161,7 @@ def test_waiting_parts_share_a_switch_and_precede_the_error(client, monkeypatch)
     assert next(parts) == 0
     call = only_call(client)
     client._loop.call_soon(started.set)
-    eventually(call.result.done)
+    wait_until(call.result.done)
     switches = count_switches(client, monkeypatch)
     assert [next(parts) for _ in range(599)] == list(range(1, 600))
     with pytest.raises(QueenError, match="no more"):
@@ -177,7 +178,7 @@ def test_parts_that_were_read_ahead_get_no_credit(client):
     parts = client.request_stream("q", None, LONG)
     next(parts)
     call = only_call(client)
-    eventually(lambda: call.bodies.qsize() > 100)
+    wait_until(lambda: call.bodies.qsize() > 100)
     for _ in range(CREDIT_BYTES_MIN // 1256 - 1):
         next(parts)
     assert call.consumed_bytes > CREDIT_BYTES_MIN - 1256
@@ -196,7 +197,7 @@ def test_waiting_replies_of_a_broadcast_share_a_switch(client, monkeypatch):
     next(replies)
     call = only_call(client)
     client._loop.call_soon(started.set)
-    eventually(call.result.done)
+    wait_until(call.result.done)
     switches = count_switches(client, monkeypatch)
     assert len(list(replies)) == 20
     assert len(switches) < 5

@@ -1,16 +1,15 @@
 """Tests SyncClient in web servers that fork or use greenlets."""
 
-import json
 import os
 import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from test_sync_client import LONG, eventually, fixtures
+from harness import Http, wait_until
+from test_sync_client import LONG, fixtures
 
 queen_url, client = fixtures["queen_url"], fixtures["client"]
 GUNICORN = "-m gunicorn --workers=2 --bind=fd://{fd}".split()
@@ -41,10 +40,7 @@ def test_every_worker_calls_and_listens(client, queen_url, name):
     events = {}
 
     def get(number):
-        connection = HTTPConnection(*listener.getsockname(), timeout=LONG)
-        connection.request("GET", f"/?{number}")
-        response = json.load(connection.getresponse())
-        connection.close()
+        response = Http(f"http://127.0.0.1:{listener.getsockname()[1]}").get(f"/?{number}")
         assert response["reply"] == str(number)
         events[response["pid"]] = response["events"]
 
@@ -57,9 +53,9 @@ def test_every_worker_calls_and_listens(client, queen_url, name):
         server = start(SERVERS[name], listener, queen_url)
         try:
             first = ["gap"] if "--preload" in SERVERS[name] else []
-            eventually(lambda: both_workers_have(first))
+            wait_until(lambda: both_workers_have(first))
             client.publish("prices", 7)
-            eventually(lambda: both_workers_have([*first, 7]))
+            wait_until(lambda: both_workers_have([*first, 7]))
         finally:
             server.terminate()
             server.wait(LONG)

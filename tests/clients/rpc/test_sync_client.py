@@ -24,6 +24,7 @@ from typing import get_args
 
 import pytest
 import queen_rpc
+from harness import wait_until
 from queen_rpc import ApplicationError, Client, GapError, QueenError, SyncClient
 
 ROOT = Path(__file__).parents[3]
@@ -31,13 +32,6 @@ EXAMPLE = ROOT / "clients/python/examples/testing"
 fixtures = runpy.run_path(str(EXAMPLE / "conftest.py"))
 queen_url, client = fixtures["queen_url"], fixtures["client"]
 LONG = 60
-
-
-def eventually(condition):
-    deadline = time.monotonic() + LONG
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def test_guide_shows_the_tested_files():
@@ -186,7 +180,7 @@ def test_leaving_or_interrupting_a_call_cancels_its_handler(client):
 
     def hang(_, context):
         started.release()
-        eventually(lambda: context.cancelled)
+        wait_until(lambda: context.cancelled)
         cancelled.release()
 
     client.serve("many", hang, concurrency=64, broadcast=True)
@@ -212,19 +206,19 @@ def test_interruption_just_after_a_call_is_submitted_cancels_it(client, monkeypa
 
     def hang(_, context):
         contexts.append(context)
-        eventually(lambda: context.cancelled)
+        wait_until(lambda: context.cancelled)
 
     def submit_and_interrupt(*arguments):
         monkeypatch.undo()
         submit(*arguments)
-        eventually(lambda: contexts)
+        wait_until(lambda: contexts)
         raise KeyboardInterrupt
 
     client.serve("early", hang, concurrency=1)
     monkeypatch.setattr(client._loop, "submit", submit_and_interrupt)
     with pytest.raises(KeyboardInterrupt):
         client.request("early", None, 600)
-    eventually(lambda: contexts[0].cancelled)
+    wait_until(lambda: contexts[0].cancelled)
 
 
 def test_subscriptions_and_watches_are_iterators(client):
@@ -532,7 +526,7 @@ def test_close_ends_waiting_calls_and_the_thread(client):
         client.close()
         assert reading.result(LONG) == []
         assert calling.exception(LONG).code == "closed"
-    eventually(lambda: not client._loop.thread.is_alive())
+    wait_until(lambda: not client._loop.thread.is_alive())
     with pytest.raises(QueenError, match="closed"):
         client.publish("news", 1)
 
@@ -541,7 +535,7 @@ def test_handler_can_close_its_client(client, queen_url):
     worker = SyncClient(queen_url)
     worker.serve("stop", lambda _: worker.close() or "stopped", concurrency=64)
     assert client.request("stop", None, LONG) == "stopped"
-    eventually(lambda: not worker._loop.thread.is_alive())
+    wait_until(lambda: not worker._loop.thread.is_alive())
 
 
 @pytest.mark.filterwarnings("ignore:.*fork")

@@ -10,7 +10,6 @@ The example of docs/guides/browsers.md runs on localhost, with a broker of its o
 import os
 import re
 import shutil
-import socket
 import subprocess
 import sys
 import time
@@ -21,6 +20,7 @@ from pathlib import Path
 from select import select
 from threading import Thread
 
+from harness import Broker, free_port, running
 from playwright.sync_api import expect, sync_playwright
 
 URL, TOKEN = sys.argv[1:]
@@ -156,33 +156,20 @@ def open_page(host, token, init_script=""):
     return page
 
 
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
-
-
-@contextmanager
-def running(command, **options):
-    with subprocess.Popen(command, text=True, **options) as process:
-        try:
-            yield process
-        finally:
-            process.terminate()
-
-
 @contextmanager
 def chat_example():
     """Starts a broker and the backend as the guide does, and yields the link of each user."""
-    port, backend_port = free_port(), str(free_port())
-    env = {"PATH": os.environ["PATH"], "JWT_SECRET": os.environ["JWT_SECRET"]}
-    settings = {"JWT_ENABLED": "on", "QUEEN_CORS_ORIGINS": f"http://localhost:{backend_port}"}
-    settings |= {"PORT": str(port), "JWT_CLOCK_SKEW": "0", "QUEEN_USER_MAX_SESSIONS": "2"}
-    settings |= {"QUEEN_DURABLE": "off", "QUEEN_SHARDS": "2", "QUEEN_PIN": "off"}
-    settings |= {"QUEEN_SPIN_US": "0", "QUEEN_LOG": "error"}
-    command = ["node", CHAT / "backend.js", f"http://127.0.0.1:{port}", backend_port, str(TOKEN_LIFETIME_S)]
+    backend_port = free_port()
+    secret = {"JWT_SECRET": os.environ["JWT_SECRET"]}
+    settings = {"JWT_ENABLED": "on", "QUEEN_CORS_ORIGINS": f"http://localhost:{backend_port}", "JWT_CLOCK_SKEW": 0}
+    settings |= {"QUEEN_USER_MAX_SESSIONS": 2, "QUEEN_SHARDS": 2}
     with (
-        running([os.environ["QUEEN_TEST_BROKER"]], env=env | settings),
-        running(command, env=env, stdout=subprocess.PIPE) as backend,
+        Broker(os.environ["QUEEN_TEST_BROKER"], settings | secret) as broker,
+        running(
+            ["node", CHAT / "backend.js", broker.url, backend_port, TOKEN_LIFETIME_S],
+            env={"PATH": os.environ["PATH"]} | secret,
+            stdout=subprocess.PIPE,
+        ) as backend,
     ):
         assert select([backend.stdout], [], [], 60)[0], "the backend has not started"
         yield dict(backend.stdout.readline().strip().split(": ") for _ in range(2))

@@ -4,18 +4,13 @@ Usage: dashboard.py URL QUEEN_BINARY SCREENSHOT_DIR
 """
 
 import base64
-import json
 import os
 import pathlib
 import re
 import shutil
-import signal
 import subprocess
 import sys
-import tempfile
-import time
 from urllib.parse import quote
-from urllib.request import Request, urlopen
 
 from dashboard_charts import check_time_axis
 from dashboard_checks import fill
@@ -24,9 +19,10 @@ from dashboard_forms import FormChecks
 from dashboard_groups import GroupChecks
 from dashboard_losses import LossChecks
 from dashboard_payloads import PayloadChecks
-from dashboard_scenario import CLIENTS, SERVICE_WORKERS, WORKER_ERROR, Client, scenario
+from dashboard_scenario import CLIENTS, SERVICE_WORKERS, WORKER_ERROR, push_all, scenario
 from dashboard_services import HANDLER_ERROR, PROBLEMS, SLOW_HOST, services
 from dashboard_tables import TableChecks
+from harness import Broker, Connection, Http, wait_until
 from playwright.sync_api import expect, sync_playwright
 
 URL, QUEEN, SCREENSHOT_DIR = sys.argv[1:]
@@ -48,10 +44,7 @@ def headers(tenant):
 
 
 def api(path, body=None, method=None, tenant=TENANT):
-    data = body if isinstance(body, bytes) else body and json.dumps(body).encode()
-    request = Request(f"{URL}/api/v1/{path}", data, headers(tenant), method=method)
-    with urlopen(request) as response:
-        return json.load(response)
+    return Http(URL, headers(tenant)).call(method or ("POST" if body else "GET"), path, body)
 
 
 def see(text):
@@ -394,10 +387,7 @@ def check_disconnect():
     expect(page.locator("tbody tr")).to_have_count(1)
     [closed] = ids()
     act("Disconnect")
-    deadline = time.monotonic() + TIMEOUT_MS / 1000
-    while closed in ids():
-        assert time.monotonic() < deadline, "the connection is still open"
-        page.wait_for_timeout(100)
+    wait_until(lambda: closed not in ids(), "the connection is closed", interval_s=0.1)
 
 
 def check_services():
@@ -414,10 +404,10 @@ def check_services():
 
 
 def check_many_queues():
-    client = Client(URL, headers(TENANT))
+    connection = Connection(URL)
     for first in range(0, 100_000, 50):
         pushes = [{"queue": f"device.{n:05}", "messages": [{"payload": n}]} for n in range(first, first + 50)]
-        client.push_all(pushes)
+        push_all(connection, headers(TENANT), pushes)
     visit("ephemeral", "of 100,0")
     sort_by("Queue", "device.00000")
     page.get_by_role("button", name="Next").click()
@@ -480,32 +470,22 @@ def check_pages_without_database(base):
 def check_frozen_broker(base, broker):
     page.goto(f"{base}/#/services")
     see("Sampled at")
-    broker.send_signal(signal.SIGSTOP)
-    # The page needs 7 s. The other requests would time out after 60 s.
-    expect(page.locator(".banner")).to_contain_text("not responding", timeout=DETECTION_MS)
-    page.screenshot(path=f"{SCREENSHOT_DIR}/services-frozen.png")
-    broker.send_signal(signal.SIGCONT)
+    with broker.frozen():
+        # The page needs 7 s. The other requests would time out after 60 s.
+        expect(page.locator(".banner")).to_contain_text("not responding", timeout=DETECTION_MS)
+        page.screenshot(path=f"{SCREENSHOT_DIR}/services-frozen.png")
     expect(page.locator(".banner")).to_have_count(0)
 
 
 def check_plain_broker():
     """A broker without authentication or a database."""
-    with tempfile.TemporaryDirectory() as directory:
-        ready = pathlib.Path(directory, "url")
-        path = {"PATH": f"{pathlib.Path(QUEEN).parent}:{os.defpath}"}
-        flags = ["--port=0", "--durable=off", "--shards=1", "--pin=off", "--log=error", f"--ready-file={ready}"]
-        broker = subprocess.Popen([QUEEN, *flags], env=path)
-        try:
-            while broker.poll() is None and not (ready.exists() and ready.read_text()):
-                page.wait_for_timeout(50)
-            base = ready.read_text().strip().rstrip("/")
-            check_first_call(base, path)
-            check_pages_without_database(base)
-            check_frozen_broker(base, broker)
-            act("Set token or tenant", tenant=TENANT)
-            expect(page.locator(".banner")).to_contain_text("QUEEN_TENANCY_HEADER is off")
-        finally:
-            broker.kill()
+    path = {"PATH": f"{pathlib.Path(QUEEN).parent}:{os.defpath}"}
+    with Broker(QUEEN, path) as broker:
+        check_first_call(broker.url, path)
+        check_pages_without_database(broker.url)
+        check_frozen_broker(broker.url, broker)
+        act("Set token or tenant", tenant=TENANT)
+        expect(page.locator(".banner")).to_contain_text("QUEEN_TENANCY_HEADER is off")
 
 
 with sync_playwright() as playwright:

@@ -13,9 +13,9 @@ import json
 import random
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from http.client import HTTPConnection, parse_headers
 from threading import Event
-from urllib.parse import urlsplit
+
+from harness import Http
 
 CLIENTS = 60
 SERVICE_WORKERS = 3
@@ -30,30 +30,23 @@ class Client:
     """Calls the API on one connection, so that the broker counts it as one consumer."""
 
     def __init__(self, url, headers):
-        self.connection = HTTPConnection(urlsplit(url).netloc)
-        self.headers = headers
+        self.http = Http(url, headers, keep_alive=True)
 
     def __call__(self, path, body=None, status=None):
-        self.connection.request(
-            "POST" if body else "GET", f"/api/v1/{path}", body and json.dumps(body).encode(), self.headers
-        )
-        response = self.connection.getresponse()
-        text = response.read()
-        assert response.status < 300 or response.status == status, (path, text)
-        return json.loads(text or "null")
+        response = self.http.request("POST" if body else "GET", path, body)
+        assert response.status < 300 or response.status == status, (path, response.body)
+        return response.json()
 
-    def push_all(self, bodies):
-        """Pipelines an ephemeral push for each body. Their responses must fit in the socket buffers."""
-        head = "POST /api/v1/ephemeral/push HTTP/1.1\r\nhost: queen\r\n"
-        head += "".join(f"{name}: {value}\r\n" for name, value in self.headers.items())
-        self.connection.send(
-            "".join(f"{head}content-length: {len(body)}\r\n\r\n{body}" for body in map(json.dumps, bodies)).encode()
-        )
-        with self.connection.sock.makefile("rb") as responses:
-            for _ in bodies:
-                status = responses.readline()
-                text = responses.read(int(parse_headers(responses)["content-length"]))
-                assert b" 201 " in status, text
+
+def push_all(connection, headers, bodies):
+    """Pipelines an ephemeral push for each body. Their responses must fit in the socket buffers."""
+    head = "POST /api/v1/ephemeral/push HTTP/1.1\r\nhost: queen\r\n"
+    head += "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+    connection.write(
+        "".join(f"{head}content-length: {len(body)}\r\n\r\n{body}" for body in map(json.dumps, bodies)).encode()
+    )
+    for _ in bodies:
+        connection.read_response(201)
 
 
 def items(queue, count):

@@ -15,9 +15,12 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
-from http.client import HTTPConnection, HTTPException
+from functools import partial
+from http.client import HTTPException
 from urllib.parse import urlsplit
+
+import harness
+from harness import Http
 
 PORT = urlsplit(os.environ["QUEEN_URL"]).port
 BROKER_PORTS = [PORT + 1, PORT + 2, PORT + 3]
@@ -26,7 +29,7 @@ PATRONI_PID, POSTMASTER_PID = map(int, os.environ["QUEEN_PRIMARY_PIDS"].split())
 PARTITIONS = ["a", "b", "c", "d"]
 # Commits before the kill, and again after it.
 COMMITS = 1000
-TIMEOUT_S = 120
+wait_until = partial(harness.wait_until, timeout_s=120, interval_s=0.1)
 
 numbers = itertools.count()
 stop_producers, stop_consumers = threading.Event(), threading.Event()
@@ -40,22 +43,12 @@ commits = []
 
 def request(path, body=None, port=PORT):
     """Returns the response body, or None if the request failed or its outcome is unknown."""
-    with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
-        try:
-            connection.request("POST" if body else "GET", path, body and json.dumps(body))
-            response = connection.getresponse()
-            text = response.read()
-        except (OSError, HTTPException):
-            return None
-    assert response.status < 300 or response.status > 500, (path, response.status, text)
-    return json.loads(text or "{}") if response.status < 300 else None
-
-
-def eventually(description, condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.1)
+    try:
+        response = Http(f"http://127.0.0.1:{port}", timeout_s=30).request("POST" if body else "GET", path, body)
+    except (OSError, HTTPException):
+        return None
+    assert response.status < 300 or response.status > 500, (path, response.status, response.body)
+    return json.loads(response.body or "{}") if response.status < 300 else None
 
 
 def item(queue, partition, number):
@@ -115,20 +108,20 @@ def is_drained(port):
 
 
 def fail_over():
-    eventually("the load is running", lambda: len(commits) >= COMMITS)
+    wait_until(lambda: len(commits) >= COMMITS, "the load is running")
     kill_primary()
     killed = time.monotonic()
 
     def later_commits():
         return [end for start, end in commits if start > killed]
 
-    eventually("the standby is promoted", lambda: request("/primary", port=STANDBY_API_PORT))
+    wait_until(lambda: request("/primary", port=STANDBY_API_PORT), "the standby is promoted")
     print(f"standby promoted after {time.monotonic() - killed:.1f} s", flush=True)
-    eventually("commits resume", later_commits)
+    wait_until(later_commits, "commits resume")
     print(f"first commit after {min(later_commits()) - killed:.1f} s", flush=True)
-    eventually("all brokers recover", lambda: all(map(is_drained, BROKER_PORTS)))
+    wait_until(lambda: all(map(is_drained, BROKER_PORTS)), "all brokers recover")
     print(f"all brokers healthy, with empty spools, after {time.monotonic() - killed:.1f} s", flush=True)
-    eventually("the load continues", lambda: len(later_commits()) >= COMMITS)
+    wait_until(lambda: len(later_commits()) >= COMMITS, "the load continues")
 
 
 def run_load():
@@ -140,9 +133,9 @@ def run_load():
             stop_producers.set()
             for producer in producers:
                 producer.result()
-            eventually("the spools are empty", lambda: all(map(is_drained, BROKER_PORTS)))
+            wait_until(lambda: all(map(is_drained, BROKER_PORTS)), "the spools are empty")
             count = len(read_queue("inputs"))
-            eventually("all inputs are moved", lambda: len(read_queue("outputs")) >= count)
+            wait_until(lambda: len(read_queue("outputs")) >= count, "all inputs are moved")
         finally:
             stop_producers.set()
             stop_consumers.set()

@@ -8,14 +8,14 @@ nginx has its default proxy settings, so it buffers responses and speaks HTTP/1.
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from itertools import takewhile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from harness import Broker, free_port, is_listening, running, wait_until
 from playwright.sync_api import sync_playwright
 
 (BROKER,) = sys.argv[1:]
@@ -32,35 +32,12 @@ LISTEN = """(url) => {
 }"""
 
 
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
-
-
-@contextmanager
-def running(command, **options):
-    with subprocess.Popen(command, text=True, **options) as process:
-        try:
-            yield process
-        finally:
-            process.terminate()
-
-
 def request(url, *options, body=None):
     return subprocess.run([*CURL, *options, url], input=body, text=True, check=True, capture_output=True).stdout
 
 
-def wait_until_ready(url):
-    request(f"{url}/readyz", "--retry", "60", "--retry-delay", "1", "--retry-all-errors")
-    return url
-
-
-def start_broker(scheme, **settings):
-    port = free_port()
-    settings |= {"PORT": str(port), "QUEEN_DURABLE": "off", "QUEEN_SHARDS": "2", "QUEEN_PIN": "off"}
-    settings |= {"QUEEN_SPIN_US": "0", "QUEEN_LOG": "error", "QUEEN_CORS_ORIGINS": "*"}
-    stack.enter_context(running([BROKER], env=settings))
-    return wait_until_ready(f"{scheme}://127.0.0.1:{port}")
+def start_broker(has_tls):
+    return stack.enter_context(Broker(BROKER, {"QUEEN_SHARDS": 2, "QUEEN_CORS_ORIGINS": "*"}, has_tls=has_tls))
 
 
 def start_nginx(upstream):
@@ -76,8 +53,9 @@ def start_nginx(upstream):
             location / {{ proxy_pass {upstream}; }}
         }} }}""")
     nginx = shutil.which("nginx", path=os.environ["PATH"] + ":/usr/sbin")
-    stack.enter_context(running([nginx, "-p", directory, "-c", "nginx.conf"]))
-    return [wait_until_ready(url) for url in (f"http://127.0.0.1:{plain}", f"https://127.0.0.1:{secure}")]
+    process = stack.enter_context(running([nginx, "-p", directory, "-c", "nginx.conf"]))
+    wait_until(lambda: is_listening(plain) and is_listening(secure), "nginx listens", process=process)
+    return [f"http://127.0.0.1:{plain}", f"https://127.0.0.1:{secure}"]
 
 
 def send(broker, queue, is_publish):
@@ -119,15 +97,12 @@ def check(url, broker, queue):
 
 with ExitStack() as stack:
     directory = stack.enter_context(TemporaryDirectory())
-    certificate, key = f"{directory}/cert.pem", f"{directory}/key.pem"
-    options = f"-x509 -newkey rsa:2048 -nodes -subj /CN=localhost -keyout {key} -out {certificate}"
-    subprocess.run(["openssl", "req", *options.split()], check=True, capture_output=True)
-    plain_broker = start_broker("http")
-    tls_broker = start_broker("https", QUEEN_TLS_CERT=certificate, QUEEN_TLS_KEY=key)
+    plain_broker, tls_broker = start_broker(has_tls=False).url, start_broker(has_tls=True)
+    certificate, key = tls_broker.env["QUEEN_TLS_CERT"], tls_broker.env["QUEEN_TLS_KEY"]
     chromium = stack.enter_context(sync_playwright()).chromium
     browser = chromium.launch(executable_path=shutil.which("chromium"), args=["--no-proxy-server"])
     check(plain_broker, plain_broker, "direct")
-    check(tls_broker, tls_broker, "secure")
+    check(tls_broker.url, tls_broker.url, "secure")
     for number, url in enumerate(start_nginx(plain_broker)):
         check(url, plain_broker, f"proxied.{number}")
 print("ok")

@@ -3,16 +3,16 @@
 bash tuning/cluster.sh --proxy nginx -- python3 tests/clients/load_balancer.py
 """
 
-import base64
 import json
 import os
 import signal
 import socket
-import struct
-import time
 from contextlib import closing, contextmanager
-from http.client import HTTPConnection, parse_headers
+from http.client import HTTPConnection
 from urllib.parse import quote, urlsplit
+
+from harness import Http, Session, StatusError, wait_until
+from harness.frames import CALL, PING, REPLY, Frame
 
 URL = os.environ["QUEEN_URL"]
 PORT = urlsplit(URL).port
@@ -25,9 +25,7 @@ TIMEOUT_S = 30
 
 
 def send(path, body=None, port=PORT, **headers):
-    connection = HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
-    connection.request("POST" if body else "GET", path, body and json.dumps(body), headers)
-    return connection
+    return Http(f"http://127.0.0.1:{port}").send("POST" if body else "GET", path, body, headers)
 
 
 def request(*args, **kwargs):
@@ -54,78 +52,10 @@ def metric(name, ports=BROKER_PORTS):
     return [sum(float(line.split()[-1]) for line in page if line.startswith(name)) for page in pages]
 
 
-def eventually(condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.02)
-
-
-class Session:
-    """A WebSocket client that is just sufficient for docs/reference/sessions.md."""
-
-    TEXT, BINARY, PING, PONG = 1, 2, 9, 10
-    CALL, REPLY = 1, 2
-    HEADER = struct.Struct("<BBHIIIII")
-
-    def __init__(self, origin=URL):
-        self.socket = socket.create_connection(("127.0.0.1", PORT), TIMEOUT_S)
-        self.input = self.socket.makefile("rb")
-        self.socket.sendall(
-            f"GET {API}/session HTTP/1.1\r\nHost: 127.0.0.1:{PORT}\r\nOrigin: {origin}\r\n"
-            "Connection: keep-alive, Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
-            f"Sec-WebSocket-Key: {base64.b64encode(os.urandom(16)).decode()}\r\n\r\n".encode()
-        )
-        self.status = int(self.input.readline().split()[1])
-        parse_headers(self.input)
-
-    def close(self):
-        self.input.close()
-        self.socket.close()
-
-    def write(self, opcode, data):
-        if len(data) < 126:
-            length = bytes([0x80 | len(data)])
-        elif len(data) < 1 << 16:
-            length = b"\xfe" + len(data).to_bytes(2, "big")
-        else:
-            length = b"\xff" + len(data).to_bytes(8, "big")
-        # A mask of zeros leaves the data unchanged.
-        self.socket.sendall(bytes([0x80 | opcode]) + length + bytes(4) + data)
-
-    def read(self):
-        first, length = self.input.read(2)
-        if length >= 126:
-            length = int.from_bytes(self.input.read(2 if length == 126 else 8), "big")
-        return first & 0x0F, self.input.read(length)
-
-    def receive(self, expected_opcode):
-        while (message := self.read())[0] == self.PING:
-            self.write(self.PONG, message[1])
-        assert message[0] == expected_opcode, message
-        return message[1]
-
-    def execute(self, op, **fields):
-        self.write(self.TEXT, json.dumps({"op": op, "id": 1, **fields}).encode())
-        result = json.loads(self.receive(self.TEXT))[0]
-        assert result["status"] == 200, result
-
-    def send_data(self, kind, id, payload, *, name=b"", member=0, value=0):
-        header = self.HEADER.pack(kind, 0, len(name), id, member, value, 0, len(payload))
-        self.write(self.BINARY, header + name + payload)
-
-    def receive_data(self, kind):
-        """Returns the id and the payload of a message with one frame."""
-        message = self.receive(self.BINARY)
-        header = self.HEADER.unpack_from(message)
-        assert header[0] == kind, message
-        return header[3], message[len(message) - header[-1] :]
-
-
 @contextmanager
-def connect():
-    with closing(Session()) as session:
-        assert session.status == 101, session.status
+def connect(origin=URL):
+    with closing(Session(URL)) as session:
+        session.upgrade({"Origin": origin, "Connection": "keep-alive, Upgrade"})
         session.execute("connect", version=2)
         yield session
 
@@ -134,10 +64,13 @@ def round_trip(queue, payload):
     """Consecutive connections reach different brokers."""
     with connect() as worker, connect() as caller:
         worker.execute("serve", queue=queue, slots=1)
-        text = json.dumps(payload).encode()
-        caller.send_data(Session.CALL, 1, text, name=queue.encode(), value=TIMEOUT_S * 1000)
-        worker.send_data(Session.REPLY, *worker.receive_data(Session.CALL), member=1)
-        return json.loads(caller.receive_data(Session.REPLY)[1])
+        caller.send(
+            [Frame(CALL, id=1, value=TIMEOUT_S * 1000, name=queue.encode(), payload=json.dumps(payload).encode())]
+        )
+        [call] = worker.receive(1, CALL)
+        worker.send([Frame(REPLY, id=call.id, member=1, payload=call.payload)])
+        [reply] = caller.receive(1, REPLY)
+        return json.loads(reply.payload)
 
 
 def all_brokers_serve_one_queue():
@@ -151,8 +84,8 @@ def disconnect_cancels_a_waiting_pop():
     for number in range(10):
         queue = f"abandoned-{number}"
         with closing(send(f"{API}/pop?queue={queue}&autoAck=true&wait=true&timeout=300000")):
-            eventually(lambda: sum(metric("queen_core_parked_long_polls")) == 1)
-        eventually(lambda: sum(metric("queen_core_parked_long_polls")) == 0)
+            wait_until(lambda: sum(metric("queen_core_parked_long_polls")) == 1)
+        wait_until(lambda: sum(metric("queen_core_parked_long_polls")) == 0)
         assert push(queue, number) == 201
         assert pop(queue) == [number]
 
@@ -164,14 +97,14 @@ def sessions_carry_requests_and_replies():
 
 def idle_session_is_pinged():
     with connect() as session:
-        assert session.read()[0] == Session.PING
+        assert session.read_message()[0] == PING
 
 
 def disconnect_ends_a_subscription():
     with connect() as session:
         session.execute("subscribe", queue="unsubscribed", credit=1)
-        eventually(lambda: sum(metric("queen_session_subscriptions")) == 1)
-    eventually(lambda: sum(metric("queen_session_subscriptions")) == 0)
+        wait_until(lambda: sum(metric("queen_session_subscriptions")) == 1)
+    wait_until(lambda: sum(metric("queen_session_subscriptions")) == 0)
     assert push("unsubscribed", 1) == 201
     assert pop("unsubscribed") == [1]
 
@@ -195,7 +128,7 @@ def close_during_an_ack_crashes_no_broker():
     try:
         forwarded = sum(metric("queen_ephemeral_forwarded_total", running))
         connections = [send(f"{API}/ack", ack) for ack in acks * 3]
-        eventually(lambda: sum(metric("queen_ephemeral_forwarded_total", running)) >= forwarded + len(acks))
+        wait_until(lambda: sum(metric("queen_ephemeral_forwarded_total", running)) >= forwarded + len(acks))
         for connection in connections:
             connection.close()
         # These round trips give the proxy and the brokers time to pass the disconnects on.
@@ -223,8 +156,11 @@ def escaped_names_pass():
 def only_the_dashboard_origin_is_allowed():
     assert push("browser", 1, Origin=URL) == 201
     assert push("browser", 1, Origin="http://other.example") == 403
-    with closing(Session(origin="http://other.example")) as session:
-        assert session.status == 403
+    try:
+        with connect(origin="http://other.example"):
+            raise AssertionError("the session was accepted")
+    except StatusError as error:
+        assert error.status == 403, error
 
 
 def peer_route_is_blocked_by_the_proxy():
@@ -253,18 +189,18 @@ def drained_broker_gets_no_requests_and_keeps_its_own():
         return {int(member["address"].split(":")[1]) for view in members for member in view if member["self"]}
 
     waiting = [send(f"{API}/pop?queue=drained&group=g{n}&autoAck=true&wait=true&timeout=30000") for n in range(6)]
-    eventually(lambda: sum(metric("queen_core_parked_long_polls")) == len(waiting))
+    wait_until(lambda: sum(metric("queen_core_parked_long_polls")) == len(waiting))
     set_state("drain")
     assert brokers_in_use() == set(BROKER_PORTS[1:])
     assert push("drained", 1) == 201
     assert all(json.load(connection.getresponse())["messages"] for connection in waiting)
     set_state("ready")
-    eventually(lambda: brokers_in_use() == set(BROKER_PORTS))
+    wait_until(lambda: brokers_in_use() == set(BROKER_PORTS))
 
 
 def service_continues_after_a_kill():
     os.kill(BROKER_PIDS[0], signal.SIGKILL)
-    eventually(lambda: all(push(f"probe-{number}", 1) == 201 for number in range(60)))
+    wait_until(lambda: all(push(f"probe-{number}", 1) == 201 for number in range(60)))
     for number in range(30):
         assert push(f"after-{number}", number) == 201
         assert pop(f"after-{number}") == [number]

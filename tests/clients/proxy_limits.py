@@ -12,13 +12,14 @@ import socket
 import ssl
 import subprocess
 import sys
-import time
 from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPSConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Thread
+
+from harness import Broker, Session, StatusError, create_certificate, reserve_port, running, wait_until
 
 PROXY, BROKER = sys.argv[1:]
 SAMPLE = Path(__file__).parents[2] / "tuning" / {"haproxy": "haproxy.cfg", "nginx": "nginx.conf"}[PROXY]
@@ -64,12 +65,9 @@ def proxy(edits, broker_port=None):
     path = Path(directory, SAMPLE.name)
     path.write_text(configuration(edits, broker_port))
     options = ["-db", "-f", path] if PROXY == "haproxy" else ["-p", directory, "-c", path]
-    with subprocess.Popen([PROXY, *options], env={"PATH": os.environ["PATH"] + ":/usr/sbin"}) as process:
-        try:
-            wait_until_served(TRUSTED)
-            yield
-        finally:
-            process.terminate()
+    with running([PROXY, *options], env={"PATH": os.environ["PATH"] + ":/usr/sbin"}):
+        wait_until_served(TRUSTED)
+        yield
 
 
 def connect(source):
@@ -88,10 +86,7 @@ def get(source, path="/readyz"):
 
 
 def wait_until_served(source):
-    deadline = time.monotonic() + TIMEOUT_S
-    while get(source) != 200:
-        assert time.monotonic() < deadline, f"{source} is not served"
-        time.sleep(0.1)
+    wait_until(lambda: get(source) == 200, f"{source} is served", interval_s=0.1)
 
 
 def assert_only_the_attacker_gets(rejection):
@@ -155,22 +150,6 @@ def http2_is_refused():
                 assert connection.recv(5) in (b"HTTP/", b"")
 
 
-@contextmanager
-def broker(**settings):
-    """Yields the port of a broker with tenancy."""
-    ready = Path(directory, "url")
-    ready.write_text("")
-    flags = ["--port=0", "--durable=off", "--shards=1", "--pin=off", "--log=error", f"--ready-file={ready}"]
-    with subprocess.Popen([BROKER, *flags], env={"QUEEN_TENANCY_HEADER": "on", **settings}) as process:
-        try:
-            while not ready.read_text():
-                assert process.poll() is None
-                time.sleep(0.05)
-            yield int(ready.read_text().split(":")[-1])
-        finally:
-            process.terminate()
-
-
 def members(connection, headers):
     """Returns the labels of the topic's members, or the status."""
     connection.request("GET", "/api/v1/ephemeral/queues/topic/members", headers=headers)
@@ -179,22 +158,19 @@ def members(connection, headers):
     return [member["label"] for member in json.loads(body)["members"]] if response.status == 200 else response.status
 
 
-def subscribe(connection, headers, label, **fields):
-    """Opens a session, which subscribes with `label`. Returns the status of its last operation."""
-    headers = headers | UPGRADE_REQUEST | {"Sec-WebSocket-Version": "13"}
-    connection.request("GET", "/api/v1/ephemeral/session", headers=headers)
-    if (status := connection.getresponse().status) != 101:
-        return status
-    stream = connection.sock.makefile("rb")
-    for frame in {"op": "connect", "version": 2, **fields}, {"op": "subscribe", "queue": "topic", "label": label}:
-        text = json.dumps(frame | {"id": 1}).ljust(126).encode()
-        # A mask of zeros leaves the data unchanged.
-        connection.sock.sendall(b"\x81\xfe" + len(text).to_bytes(2, "big") + bytes(4) + text)
-        length = stream.read(2)[1]
-        length = length if length < 126 else int.from_bytes(stream.read(2), "big")
-        if (status := json.loads(stream.read(length))[0]["status"]) != 200:
-            break
-    return status
+def open_session(source):
+    return closing(Session(f"https://127.0.0.1:{port}", tls=tls, source=source))
+
+
+def subscribe(session, headers, label, **fields):
+    """Subscribes with `label`. Returns the status of the handshake or operation that fails, or else 200."""
+    try:
+        session.upgrade(headers)
+        session.execute("connect", version=2, **fields)
+        session.execute("subscribe", queue="topic", label=label)
+    except StatusError as error:
+        return error.status
+    return 200
 
 
 def client_cannot_choose_its_tenant():
@@ -206,20 +182,21 @@ def client_cannot_choose_its_tenant():
     for settings, role in ({}, None), (trusting, "read-write"), (trusting, "admin"):
         token = role and subprocess.check_output([BROKER, "token", role], env=settings, text=True).strip()
         authorization = {"Authorization": f"Bearer {token}"} if token else {}
-        with broker(**settings) as broker_port, proxy(enable_tenant, broker_port), ExitStack() as stack:
+        broker = Broker(BROKER, {"QUEEN_TENANCY_HEADER": "on", **settings})
+        with broker, proxy(enable_tenant, broker.port), ExitStack() as stack:
             expected = []
             for header in None, A, B, "acme":
                 headers = {"x-queen-tenant": header} if header else {}
                 for frame, status in (None, 200), (A, 200), (B, 403):
-                    session, label = stack.enter_context(connect(TRUSTED)), f"{header} {frame}"
+                    session, label = stack.enter_context(open_session(TRUSTED)), f"{header} {frame}"
                     assert subscribe(session, headers, label, token=token, tenant=frame) == status, (role, label)
                     expected += [label] if status == 200 else []
                 with connect(TRUSTED) as mapped, connect(VISITOR) as unmapped:
                     assert sorted(members(mapped, headers | authorization)) == sorted(expected)
                     assert members(unmapped, headers | authorization) == 403
-                with connect(VISITOR) as unmapped:
+                with open_session(VISITOR) as unmapped:
                     assert subscribe(unmapped, headers, "unmapped", token=token, tenant=A) == 403
-            with closing(HTTPConnection("127.0.0.1", broker_port)) as direct:
+            with closing(HTTPConnection("127.0.0.1", broker.port)) as direct:
                 assert len(members(direct, authorization | {"x-queen-tenant": A})) == len(expected)
                 assert members(direct, authorization | {"x-queen-tenant": B}) == []
             assert get(TRUSTED, "/api/v1/system/ephemeral") == 403
@@ -232,18 +209,12 @@ if PROXY == "haproxy":
 
 stub = ThreadingHTTPServer(("127.0.0.1", 0), Stub)
 Thread(target=stub.serve_forever, daemon=True).start()
-with TemporaryDirectory() as directory, socket.socket() as reservation:
-    # The proxy can bind this port too, but the kernel assigns it to no other socket.
-    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    reservation.bind(("127.0.0.1", 0))
+with TemporaryDirectory() as directory, reserve_port() as reservation:
     port = reservation.getsockname()[1]
-
-    command = (
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=queen "
-        "-addext subjectAltName=IP:127.0.0.1 -keyout queen.pem -out queen.pem"
+    tls = create_certificate(Path(directory))
+    Path(directory, "queen.pem").write_text(
+        "".join(Path(directory, name).read_text() for name in ("key.pem", "cert.pem"))
     )
-    subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
-    tls = ssl.create_default_context(cafile=Path(directory, "queen.pem"))
     for test in tests:
         test()
         print(f"ok: {test.__name__}", flush=True)

@@ -6,13 +6,13 @@ Examples follow the rules of tests/broker/clients/docs.rs, but use the installed
 """
 
 import atexit
-import json
 import os
 import re
 import subprocess
 import sys
-import time
 from pathlib import Path
+
+from harness import Http, wait_until
 
 # The file to write, and the command that runs it.
 RUNNERS = {
@@ -48,11 +48,12 @@ def start_worker(command, url, queue):
     worker = subprocess.Popen(command)
     atexit.register(worker.wait)
     atexit.register(worker.terminate)
-    members = ["curl", "-s", f"{url}/api/v1/ephemeral/queues/{queue}/members"]
-    while not json.loads(subprocess.check_output(members)).get("members"):
-        if worker.poll() is not None:
-            sys.exit(f"the worker of {queue} has ended")
-        time.sleep(0.2)
+
+    def has_members():
+        return Http(url).request("GET", f"ephemeral/queues/{queue}/members").json().get("members")
+
+    # The limit allows for `cargo run`, which may have to compile the library.
+    wait_until(has_members, f"{queue} has a worker", process=worker, timeout_s=3600, interval_s=0.2)
 
 
 def main(readme, url, executable):

@@ -8,11 +8,8 @@ import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
-import time
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
@@ -22,6 +19,7 @@ from threading import Event
 from urllib.parse import urlsplit
 from uuid import uuid4
 
+from harness import Http, free_port, wait_until
 from playwright.sync_api import expect, sync_playwright
 
 WORKERS = ["quotes", "advice", "shipping", "orders"]
@@ -45,27 +43,18 @@ START_STREAMS = """() => {
 }"""
 
 
-def wait_until(description, condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.1)
-
-
 def fetch(url, body=None, **headers):
-    data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(url, data, {"content-type": "application/json", **headers})
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=TIMEOUT_S) as response:
-        return json.load(response)
+    target = urlsplit(url)._replace(scheme="", netloc="").geturl()
+    return Http(url, {"content-type": "application/json", **headers}).call(
+        "GET" if body is None else "POST", target, body
+    )
 
 
 class Shop:
     def __init__(self, cleanup):
         self.cleanup = cleanup
         self.directory = Path(cleanup.enter_context(TemporaryDirectory(prefix="the shop ")))
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            port = listener.getsockname()[1]
-        os.environ.update(SHOP_DIR=str(self.directory), SHOP_PORT=str(port), PORT="0", SHOP_HOLD_S="8")
+        os.environ.update(SHOP_DIR=str(self.directory), SHOP_PORT=str(free_port()), PORT="0", SHOP_HOLD_S="8")
         self.process = self.run(stdout=subprocess.PIPE, text=True)
         printed = {}
         while "Its token" not in printed:
@@ -89,9 +78,11 @@ class Shop:
         old = int((self.directory / f"{worker}.pid").read_text())
         new = self.run(worker)
         # Events wait in their durable queue until the new worker is up.
-        wait_until(f"{worker} has two workers", lambda: worker == "orders" or len(self.members(worker)) == 2)
+        wait_until(
+            lambda: worker == "orders" or len(self.members(worker)) == 2, f"{worker} has two workers", interval_s=0.1
+        )
         os.kill(old, signal.SIGTERM)
-        wait_until(f"the old {worker} worker has exited", lambda: not Path(f"/proc/{old}").exists())
+        wait_until(lambda: not Path(f"/proc/{old}").exists(), f"the old {worker} worker has exited", interval_s=0.1)
         return new
 
     def processes(self):
@@ -154,7 +145,7 @@ def page_token_reaches_only_its_own_queues(page):
 
 
 def orders_invalidate_the_cached_stock(ada, bob, shop):
-    wait_until("the stock is cached", lambda: fetch(f"{shop.url}api/products")["cached"])
+    wait_until(lambda: fetch(f"{shop.url}api/products")["cached"], "the stock is cached", interval_s=0.1)
     paid = order(ada, "puerh", 2)
     paid.get_by_role("button", name="Pay").click()
     expect(paid).to_contain_text("paid")
@@ -217,7 +208,7 @@ def redeploys_fail_no_call(page, shop):
         return {order["id"] for order in call(f"{shop.url}api/orders") if order["state"] == "expired"}
 
     # The stock is restored only if each event has had its effect exactly once.
-    wait_until("all orders have expired", lambda: keys and expired() >= set(keys))
+    wait_until(lambda: keys and expired() >= set(keys), "all orders have expired", interval_s=0.1)
     expect(stock(page, "Assam")).to_contain_text("900 left")
     print(f"{len(keys)} orders and {len(replies)} streams during the redeploys")
     return workers
@@ -227,7 +218,7 @@ def interrupt_stops_everything(shop, workers):
     for process in [*workers, shop.process]:
         os.killpg(process.pid, signal.SIGINT)
         assert process.wait(TIMEOUT_S) == 0, process.args
-    wait_until("no process of the shop is left", lambda: not shop.processes())
+    wait_until(lambda: not shop.processes(), "no process of the shop is left", interval_s=0.1)
     assert not list(shop.directory.iterdir())
 
 

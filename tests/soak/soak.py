@@ -12,11 +12,13 @@ import statistics
 import subprocess
 import sys
 import time
-import urllib.request
+from contextlib import ExitStack
 from pathlib import Path
 
 from caches import QUEUES as CACHE_QUEUES
 from checker import QUEUE_KINDS, RECOVERY_S, Checker
+from harness import Broker, Http
+from harness.host import terminate
 from network import Loopback, RoutedNetwork
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -84,7 +86,9 @@ class Soak:
         self.start, self.duration_s = time.monotonic(), 60 * options.minutes
         self.history = open(self.dir / "history", "ab")
         self.checker = Checker(self.dir / "history", self.violation)
-        self.children, self.brokers, self.clients = [], {}, {}
+        self.brokers, self.clients = {}, {}
+        # Kills every process that was started.
+        self.cleanup = ExitStack()
         self.log_offsets = collections.Counter()
         self.numbers = itertools.count()
         self.samples = collections.defaultdict(list)
@@ -116,36 +120,32 @@ class Soak:
         if self.violations <= 200:
             self.say(f"VIOLATION: {text}")
 
-    def spawn(self, name, command, **options):
-        with open(self.dir / f"{name}.log", "ab") as log:
-            options.setdefault("stdout", log)
-            self.children.append(subprocess.Popen(command, stderr=log, **options))
-        return self.children[-1]
-
     def request(self, index, path, body=None):
-        request = urllib.request.Request(self.urls[index] + path, body, {"x-queen-tenant": TENANT})
-        return urllib.request.urlopen(request, timeout=5).read()
+        http = Http(self.urls[index], {"x-queen-tenant": TENANT}, timeout_s=5)
+        return http.fetch("POST" if body else "GET", path, body).body
 
     def start_broker(self, index):
         name = f"broker-{index}"
-        own = {"PORT": str(self.options.port + index), "QUEEN_DATA_DIR": str(self.dir / name)}
-        own["PG_HOST"] = self.network.database_directory(index)
-        env = os.environ | BROKER_ENV | own | {"QUEEN_BIND_ADDR": self.network.address(index)}
-        self.brokers[index] = self.spawn(name, [*self.network.command_prefix(index), self.executable], env=env)
+        own = {"PORT": self.options.port + index, "QUEEN_BIND_ADDR": self.network.address(index)}
+        own |= {"QUEEN_DATA_DIR": self.dir / name, "PG_HOST": self.network.database_directory(index)}
+        prefix, log = self.network.command_prefix(index), self.dir / f"{name}.log"
+        broker = Broker(self.executable, {**os.environ, **BROKER_ENV, **own}, prefix=prefix, log=log)
+        self.cleanup.callback(broker.close, timeout_s=0)
+        broker.spawn()
+        self.brokers[index] = broker.process
         deadline = time.monotonic() + 60
         with self.checker.period("join"):
-            while True:
-                try:
-                    return self.request(index, "/readyz")
-                except OSError as error:
-                    if time.monotonic() > deadline:
-                        sys.exit(f"broker {index} is not ready: {error}")
+            while not Http(broker.url, timeout_s=5).probe("/readyz"):
+                if time.monotonic() > deadline:
+                    sys.exit(f"broker {index} is not ready")
                 yield 0.2
 
     def start_client(self, language, name=None):
         name = name or f"{language}-{next(self.numbers)}"
         command = [*self.commands[language], name, *self.urls]
-        self.clients[name] = self.spawn(name, command, stdin=subprocess.PIPE, stdout=self.history)
+        with open(self.dir / f"{name}.log", "ab") as log:
+            self.clients[name] = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=self.history, stderr=log)
+        self.cleanup.callback(terminate, self.clients[name], timeout_s=0)
         return name
 
     def start_watched_client(self, language):
@@ -342,8 +342,7 @@ class Soak:
         declared = {f"{kind}.{lane}": presence for kind in ["presence", "visitors"] for lane in range(3)}
         declared |= dict.fromkeys(CACHE_QUEUES, {"policy": "dropOldest", "groupExpiresMs": 60_000})
         for queue, options in declared.items():
-            body = json.dumps({"queue": queue, "options": options})
-            self.request(0, "/api/v1/ephemeral/configure", body.encode())
+            self.request(0, "/api/v1/ephemeral/configure", {"queue": queue, "options": options})
         for language in clients_per_language * list(self.commands):
             self.start_watched_client(language)
 
@@ -354,7 +353,7 @@ class Soak:
             yield 0.2
 
     def read_counter(self, key):
-        body = json.dumps([{"op": "get", "ns": "steps", "key": key}]).encode()
+        body = [{"op": "get", "ns": "steps", "key": key}]
         return json.loads(self.request(0, "/api/v1/kv", body))["results"][0].get("value") or 0
 
     def stop_all(self):
@@ -498,9 +497,7 @@ def main():
         soak.run()
         soak.report()
     finally:
-        for process in soak.children:
-            process.kill()
-            process.wait()
+        soak.cleanup.close()
         soak.network.close()
     sys.exit(1 if soak.violations else 0)
 

@@ -14,6 +14,7 @@
 //! `QUEEN_SIM_EXCLUSION_SEEDS` sets the number of random cases for exclusion.
 
 mod catalog;
+mod effect_hash;
 mod exclusion;
 mod mesh;
 mod messaging;

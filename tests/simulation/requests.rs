@@ -8,6 +8,8 @@ use queen_http::ResponseStyle;
 use queen_server::{ShardCore, Submission};
 use queen_types::{MonoTime, RequestId, TenantId};
 
+use crate::effect_hash;
+
 const STYLE: ResponseStyle = ResponseStyle::PLAIN;
 
 #[derive(Debug)]
@@ -41,12 +43,15 @@ pub(crate) fn submit(
     tenant: TenantId,
     command: Command<'_>,
 ) -> Submission<Reply> {
-    core.command(now, request_id, tenant, command).map(check_encoding)
+    let submission = core.command(now, request_id, tenant, command).map(check_encoding);
+    effect_hash::record_state(core);
+    submission
 }
 
 /// Takes a core's oldest deferred reply. A cancelled request may or may not have one.
 pub(crate) fn next_reply(core: &mut ShardCore) -> Option<DeferredReply> {
     let completion = core.next_completion()?;
+    effect_hash::record(&completion.request_id);
     let queen_server::Response::Ephemeral(response) = completion.response else {
         panic!("not an ephemeral response");
     };
@@ -59,6 +64,7 @@ pub(crate) fn into_popped(reply: Reply) -> Option<Popped> {
 }
 
 fn check_encoding(response: Response<'_>) -> Reply {
+    effect_hash::record(&response);
     if !matches!(response, Response::Gone) {
         let mut http = BytesMut::new();
         response.write(STYLE, &mut http);

@@ -11,6 +11,8 @@ use queen_server::ShardCore;
 use queen_server::core::frame::Frame;
 use queen_types::MonoTime;
 
+use crate::effect_hash;
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MeshConfig {
     pub(crate) cores: u16,
@@ -52,6 +54,7 @@ impl Mesh {
         config: MeshConfig,
         adjust: impl FnOnce(QueueRegistry) -> QueueRegistry,
     ) -> Mesh {
+        effect_hash::start_run();
         let registry = Arc::new(adjust(QueueRegistry::new(RegistryConfig {
             broker_bytes: config.broker_bytes,
             queue_bytes: config.queue_bytes,
@@ -127,12 +130,13 @@ impl Mesh {
         if self.asleep[core] || self.is_stalled(core) || core == from {
             return None;
         }
-        self.cores[core].mesh_mut().receive_from(from as u16)
+        self.cores[core].mesh_mut().receive_from(from as u16).inspect(effect_hash::record)
     }
 
     /// Ends a core's loop iteration and delivers its wake-ups.
     pub(crate) fn end_iteration(&mut self, core: usize) {
         let woken = self.cores[core].flush();
+        effect_hash::record_state(&self.cores[core]);
         for other in (0..self.len()).filter(|other| woken & (1 << other) != 0) {
             self.wakeups += 1;
             self.asleep[other] = false;

@@ -18,9 +18,9 @@ use queen_types::{
 use super::model::{Config, Model, Waiter};
 use super::replies::Consumer;
 use super::settlement::AckTarget;
-use crate::ensure;
 use crate::requests::{DeferredReply, into_reply, next_reply, submit};
 use crate::shortage::OverheadShortage;
+use crate::{effect_hash, ensure};
 use queen_messaging::SharedMessaging;
 
 /// A pop reply that has been neither delivered nor requeued yet.
@@ -76,6 +76,7 @@ pub(crate) struct Simulation {
 
 impl Simulation {
     pub(crate) fn new(config: Config, tenants: Vec<TenantId>) -> Simulation {
+        effect_hash::start_run();
         let registry = Arc::new(QueueRegistry::new(RegistryConfig {
             broker_bytes: config.broker_bytes,
             queue_bytes: config.queue_bytes,
@@ -182,6 +183,7 @@ impl Simulation {
         self.log(|| "tick".to_owned());
         let late = self.core.next_deadline().is_some_and(|next| next < self.now);
         self.core.tick(self.now);
+        effect_hash::record_state(&self.core);
         self.model.advance(self.now);
         if late {
             self.model.reset_windows();

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::partition::ResponseSize;
 use crate::registry::SharedQueue;
+use crate::shard::partition::ResponseSize;
 use crate::types::{Publish, QueueRef, Reply, ShardMessage};
 use queen_types::limits::EXPIRE_STEP_MAX;
 use queen_types::{MonoTime, RequestId, TenantId};

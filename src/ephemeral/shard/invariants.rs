@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::Shard;
-use super::cleanup::deadlines::Entry;
-use super::keys::QueueId;
-use super::partition::LingerTotal;
-use super::queue::name_index::QueueKey;
+use crate::shard::Shard;
+use crate::shard::keys::QueueId;
+use crate::shard::partition::LingerTotal;
+use crate::shard::queue::name_index::QueueKey;
+use crate::shard::store::deadlines::Entry;
 use crate::types::PushStamp;
 use queen_types::MonoTime;
 

@@ -1,6 +1,7 @@
 //! The keys by which a shard refers to its queues, rings (partitions) and parked pops.
 //! Consumer groups have a `GroupId`, which all shards share.
 
+use crate::types::GroupId;
 use queen_types::MonoTime;
 
 /// A key into a `ChunkedSlab`. Each slab has its own key type, and reuses the keys of removed
@@ -73,4 +74,13 @@ impl WaiterId {
 
     /// Sorts after every parked pop.
     pub(crate) const YOUNGEST: WaiterId = WaiterId(MonoTime::NEVER, u64::MAX);
+}
+
+/// The rings (partitions) that a pop reads, and its consumer group.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RingSelector {
+    pub(crate) queue: QueueId,
+    /// `None` selects all rings of the queue (a wildcard pop).
+    pub(crate) ring: Option<RingId>,
+    pub(crate) group: GroupId,
 }

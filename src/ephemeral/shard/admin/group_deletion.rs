@@ -3,13 +3,12 @@
 //!
 //! `Shard::apply` calls [`Shard::delete_group`], which replies through `whole_queue`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::shard::Shard;
 use crate::shard::event::Event;
-use crate::shard::keys::{QueueId, WaiterId};
-use crate::types::{GroupId, Popped, Reply, ShardOp};
+use crate::shard::keys::QueueId;
+use crate::types::{Popped, Reply, ShardOp};
 use queen_types::{RequestId, TenantId};
 
 impl Shard {
@@ -52,15 +51,6 @@ impl Shard {
         let queue = self.find_generation(event, &popped.queue_ref())?;
         let group = &self.queues[queue].groups[popped.group];
         (!group.is_deleted() && group.shared.serial() == popped.group_serial).then_some(queue)
-    }
-
-    fn waiters_by_group(&self, queue: QueueId) -> BTreeMap<GroupId, Vec<WaiterId>> {
-        let mut by_group: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for waiter_id in self.waiters_of(queue) {
-            let waiter = self.waiters.get(waiter_id).expect("waiter is parked");
-            by_group.entry(waiter.selector.group).or_default().push(waiter_id);
-        }
-        by_group
     }
 
     /// Applies group deletions, the reuse of their ids, and changes of scope.

@@ -7,22 +7,21 @@
 //! reply has to wait for other shards (see `whole_queue`). If a queue has many rings
 //! (partitions), they are visited later by a `sweep`.
 
-mod depth;
+mod attachments;
 mod group_deletion;
-pub(super) mod sweep;
+mod sweep;
 pub(super) mod whole_queue;
 
 use std::sync::Arc;
 
-use self::depth::DepthScan;
-use super::event::Event;
-use super::keys::{QueueId, WaiterId};
-use super::long_poll::waiters::{RingSelector, Waiter};
-use super::partition::Progress;
-use super::queue::options_of;
-use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::registry::SharedGroup;
-use crate::shard::QueueEvent;
+use crate::shard::event::{Event, QueueEvent};
+use crate::shard::keys::{QueueId, RingSelector, WaiterId};
+use crate::shard::partition::Progress;
+use crate::shard::queue::depth::DepthScan;
+use crate::shard::queue::options_of;
+use crate::shard::store::parking::DetachedWaiter;
+use crate::shard::store::waiters::Waiter;
+use crate::shard::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::types::{Configure, Depth, Popped, Reply, ShardOp, Tier};
 use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, limits};
 
@@ -129,20 +128,6 @@ impl Shard {
         self.broadcast_op(event, request_id, &shared, &ShardOp::Reset, reply)
     }
 
-    /// Resets the queue's local rings and returns the number of messages dropped, or 0 if a sweep
-    /// will report it.
-    pub(crate) fn reset_rings(&mut self, now: MonoTime, queue: QueueId) -> u64 {
-        let local = &mut self.queues[queue];
-        local.version += 1;
-        local.reset_version = local.version;
-        local.by_age_version = local.version;
-        self.sync_rings(now, queue);
-        self.publish_oldest(queue);
-        self.mark_window_dirty(queue);
-        let local = &mut self.queues[queue];
-        if local.is_sweeping { 0 } else { std::mem::take(&mut local.reset_dropped) }
-    }
-
     /// Deletes a queue. Its parked pops move to a new implicit queue with the same name.
     pub(crate) fn delete(
         &mut self,
@@ -167,52 +152,14 @@ impl Shard {
         self.broadcast_op(event, request_id, &shared, &ShardOp::Delete, reply)
     }
 
-    /// Applies a new version of a queue to its rings, or leaves that to a sweep.
-    pub(crate) fn sync_rings(&mut self, now: MonoTime, queue: QueueId) {
-        for ring in self.rings_to_update_now(queue) {
-            self.sync_ring(ring);
-            self.publish_ring_use(now, ring);
-            self.arm_ring(now, ring);
-        }
-    }
-
     /// Does a bounded amount of expiry on a queue's rings, and schedules the rest.
-    pub(crate) fn refresh_rings(&mut self, event: &mut Event<'_>, queue: QueueId) {
+    fn refresh_rings(&mut self, event: &mut Event<'_>, queue: QueueId) {
         let mut steps = limits::EXPIRE_STEP_MAX;
         for ring in self.rings_to_update_now(queue) {
             self.refresh_ring_within(event, ring, &mut steps);
             self.review_cursors(event.now, ring);
             self.arm_ring(event.now, ring);
         }
-    }
-
-    /// Returns all pops parked on a queue, oldest first.
-    pub(crate) fn waiters_of(&self, queue: QueueId) -> Vec<WaiterId> {
-        let local = &self.queues[queue];
-        if self.waiters.len() < local.partitions.len() * local.groups.len().max(1) {
-            return self.waiters.on_queue(queue);
-        }
-        let mut waiter_ids: Vec<WaiterId> =
-            local.groups.iter().flat_map(|group| group.waiters.iter().copied()).collect();
-        for ring in local.partitions.rings() {
-            let groups = &self.rings[ring].cursors;
-            waiter_ids.extend(groups.iter().flat_map(|group| group.waiters.iter().copied()));
-        }
-        waiter_ids.sort_unstable();
-        waiter_ids
-    }
-
-    pub(crate) fn unpark_all(&mut self, now: MonoTime, queue: QueueId) -> Vec<DetachedWaiter> {
-        let waiter_ids = self.waiters_of(queue);
-        let mut parked = Vec::with_capacity(waiter_ids.len());
-        for waiter_id in waiter_ids {
-            let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
-            let group = Arc::clone(&self.queues[queue].groups[waiter.selector.group].shared);
-            let partition =
-                waiter.selector.ring.map(|ring| Arc::clone(&self.rings[ring].partition));
-            parked.push(DetachedWaiter { waiter_id, waiter, group, partition });
-        }
-        parked
     }
 
     /// Parks a pop of a deleted queue on a new queue with the same name, keeping its position and
@@ -289,7 +236,7 @@ impl Shard {
 
     /// Returns the backlog of the local partitions together with the queue-wide counters. It is
     /// empty if a sweep will measure it.
-    pub(crate) fn local_depth(
+    fn local_depth(
         &mut self,
         event: &mut Event<'_>,
         queue: QueueId,
@@ -308,12 +255,4 @@ impl Shard {
         }
         scan.finish(&self.queues[queue])
     }
-}
-
-/// A waiter removed from a deleted queue, with the names needed to park it again.
-pub(crate) struct DetachedWaiter {
-    waiter_id: WaiterId,
-    waiter: Waiter,
-    group: Arc<SharedGroup>,
-    partition: Option<Arc<str>>,
 }

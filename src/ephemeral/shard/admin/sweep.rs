@@ -8,176 +8,16 @@
 //! and a *sweep* visits the remaining ones. Sweeps also measure depth and free deleted queues. A
 //! whole-queue command replies after its sweep. Small queues are updated at once, without a sweep.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use crate::shard::Shard;
-use crate::shard::admin::depth::DepthScan;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
-use crate::shard::partition::Changes;
-use crate::types::{ShardOp, ShardOpResult};
-use queen_types::{MonoTime, limits};
-
-/// The cost of visiting a ring, in the unit of [`limits::EXPIRE_STEP_MAX`].
-pub(crate) const RING_VISIT_STEPS: usize = 32;
-
-/// Messages that can be freed in bulk for the cost of one step.
-const MESSAGES_PER_STEP: usize = 16;
-
-#[derive(Debug)]
-enum Task {
-    /// Brings every ring to at least this version, or frees it if the queue has been dropped.
-    Update(u64),
-    /// Measures the queue depth and reports it to the coordinating shard.
-    Measure { scan: DepthScan, shard: u16, token: u64, cancel_at: Arc<OnceLock<MonoTime>> },
-    /// Reports the result of the preceding tasks to the shard that coordinates a command.
-    Report { shard: u16, token: u64, is_reset: bool },
-}
-
-/// The pending tasks of one queue, and the progress of the current one.
-#[derive(Debug)]
-struct Sweep {
-    queue: QueueId,
-    tasks: VecDeque<Task>,
-    current: Option<Task>,
-    /// The last partition that `current` has visited.
-    after: Option<Arc<str>>,
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct Sweeps {
-    by_queue_generation: BTreeMap<u64, Sweep>,
-    /// The generations of the queues that have a sweep, in round-robin order. Each turn is a slice.
-    turns: VecDeque<u64>,
-}
-
-impl Sweeps {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.turns.is_empty()
-    }
-
-    /// Postpones this shard's result of `op` if the queue has a sweep, and returns whether it did.
-    pub(crate) fn defer(&mut self, generation: u64, op: &ShardOp, shard: u16, token: u64) -> bool {
-        let Some(sweep) = self.by_queue_generation.get_mut(&generation) else {
-            return false;
-        };
-        sweep.tasks.push_back(match op {
-            ShardOp::Depth { group, cancel_at } => Task::Measure {
-                scan: DepthScan::new(group.as_deref()),
-                shard,
-                token,
-                cancel_at: Arc::clone(cancel_at),
-            },
-            _ => Task::Report { shard, token, is_reset: matches!(op, ShardOp::Reset) },
-        });
-        true
-    }
-
-    fn get(&mut self, generation: u64) -> &mut Sweep {
-        self.by_queue_generation.get_mut(&generation).expect("the queue has a sweep")
-    }
-}
+use crate::shard::store::sweeps::{MESSAGES_PER_STEP, RING_VISIT_STEPS, Task};
+use crate::types::ShardOpResult;
+use queen_types::limits;
 
 impl Shard {
-    /// Whether all local rings of the queue can be visited in the current event.
-    pub(crate) fn fits_one_slice(&self, queue: QueueId) -> bool {
-        let local = &self.queues[queue];
-        let rings = local.partitions.len();
-        let steps = rings * (RING_VISIT_STEPS + local.groups.len())
-            + local.shared.length() as usize / MESSAGES_PER_STEP;
-        !local.is_sweeping && (rings <= 1 || steps <= limits::EXPIRE_STEP_MAX)
-    }
-
-    /// Returns the rings for the caller to update now. If there are too many, returns none and
-    /// leaves them to a sweep.
-    pub(crate) fn rings_to_update_now(&mut self, queue: QueueId) -> Vec<RingId> {
-        if self.fits_one_slice(queue) {
-            let local = &mut self.queues[queue];
-            local.swept_version = local.version;
-            return local.rings();
-        }
-        let local = &mut self.queues[queue];
-        let generation = local.shared.generation();
-        if !std::mem::replace(&mut local.is_sweeping, true) {
-            self.sweeps.turns.push_back(generation);
-            let sweep = Sweep { queue, tasks: VecDeque::new(), current: None, after: None };
-            self.sweeps.by_queue_generation.insert(generation, sweep);
-        }
-        let sweep = self.sweeps.get(generation);
-        match sweep.tasks.back_mut() {
-            Some(Task::Update(version)) => *version = local.version,
-            _ if local.version > local.swept_version => {
-                sweep.tasks.push_back(Task::Update(local.version))
-            }
-            _ => {}
-        }
-        Vec::new()
-    }
-
-    /// Applies the changes to the queue that the ring has missed.
-    #[inline]
-    pub(crate) fn sync_ring(&mut self, key: RingId) {
-        let ring = &self.rings[key];
-        if ring.version != self.queues[ring.queue].version {
-            self.apply_queue_changes(key);
-        }
-    }
-
-    #[cold]
-    pub(crate) fn apply_queue_changes(&mut self, key: RingId) {
-        self.ring_visits += 1;
-        let ring = &mut self.rings[key];
-        let queue = ring.queue;
-        let mut changes = Changes::default();
-        let local = &mut self.queues[queue];
-        let seen = std::mem::replace(&mut ring.version, local.version);
-        ring.keep_expired(local.expired_before);
-        if seen < local.reset_version {
-            local.reset_dropped += ring.slots.live();
-            self.linger.account(&local.shared, ring.lingering(), Default::default());
-            if local.shared.was_abandoned() {
-                changes.dropped.abandoned += ring.slots.live();
-            }
-            ring.reset(&mut changes, &mut self.garbage);
-        }
-        if seen < local.gap_version {
-            ring.cursors.iter_mut().for_each(|cursor| cursor.has_other_loss |= cursor.is_named());
-        }
-        let known = ring.cursors.len();
-        let touched = ring.touched;
-        ring.remove_cursors(&mut self.garbage, |cursor| {
-            let group = &local.groups[cursor.id];
-            // A change of the group has emptied its ready list.
-            cursor.ready &= seen >= group.version;
-            let is_deleted = seen < group.deleted_version;
-            if !is_deleted && (cursor.is_named() || group.holds_all()) {
-                return false;
-            }
-            if !is_deleted {
-                group.shared.losses.add_skipped(cursor.skipped);
-                group.set_has_stored_deliveries(cursor, false);
-                if cursor.in_use {
-                    group.shared.end_use(touched);
-                }
-            }
-            self.overhead.add_leases(&local.shared, -i64::from(cursor.charged_bytes));
-            true
-        });
-        local.wildcard_groups.iter().for_each(|&group| ring.add_cursor(group));
-        self.overhead.update_ring(&local.shared, ring);
-        self.registry.update_cursors(known, ring.cursors.len());
-        changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
-        local.count_nonempty(ring);
-        local.index_by_age(key, ring);
-        for group in ring.cursors.awake_ids() {
-            if seen < self.queues[queue].groups[group].version {
-                self.mark_ready(key, group);
-            }
-        }
-        self.publish_losses(key);
-    }
-
     /// Runs one slice of one sweep.
     pub(crate) fn continue_sweep(&mut self, event: &mut Event<'_>) {
         let Some(generation) = self.sweeps.turns.pop_front() else {
@@ -245,7 +85,7 @@ impl Shard {
         after
     }
 
-    fn update_ring(&mut self, event: &mut Event<'_>, ring: RingId, steps: &mut usize) {
+    pub(crate) fn update_ring(&mut self, event: &mut Event<'_>, ring: RingId, steps: &mut usize) {
         self.refresh_ring_within(event, ring, steps);
         for group in self.rings[ring].cursors.awake_ids() {
             self.wake_waiters(event, ring, group);
@@ -285,7 +125,7 @@ mod tests {
     use crate::registry::{QueueRegistry, RegistryConfig};
     use crate::shard::{Effect, ShardSettings};
     use crate::types::{Command, Incarnation, Push, Reply};
-    use queen_types::{PartitionName, QueueName, RequestId, TenantId};
+    use queen_types::{MonoTime, PartitionName, QueueName, RequestId, TenantId};
 
     const CLIENT: RequestId =
         RequestId { core: 0, connection: 1, request: 0, followers: 0, generation: 0 };

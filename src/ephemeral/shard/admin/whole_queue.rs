@@ -63,7 +63,7 @@ impl PendingCommands {
 impl Shard {
     /// Sends `op` to the queue's other shards. Returns `reply` immediately if there are none, and
     /// the local share needs no sweep.
-    pub(crate) fn broadcast_op(
+    pub(super) fn broadcast_op(
         &mut self,
         event: &mut Event<'_>,
         request_id: RequestId,

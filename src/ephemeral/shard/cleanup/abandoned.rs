@@ -19,21 +19,17 @@
 
 use std::sync::Arc;
 
-use super::cursor_rules::CursorRules;
 use crate::registry::{Hold, Removal, SharedQueue};
 use crate::shard::Shard;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
-use crate::shard::partition::{Abandoned, Cursor, Progress};
+use crate::shard::partition::{Cursor, Progress};
 use crate::shard::queue::{LocalQueue, QueueGroup};
 use crate::types::Shortage;
 use queen_types::{MonoTime, TenantId, limits};
 
 /// Groups and cursors that do not fit cause a review of all partitions at most this often.
 const ADMISSION_INTERVAL_MS: u64 = 1_000;
-
-/// Each departed visitor causes a review, so reviews are one tick further apart for this many cursors.
-const CURSORS_PER_TICK: usize = 32;
 
 /// Commands check this often whether memory is short.
 const CHECK_INTERVAL_MS: u64 = 10;
@@ -47,101 +43,12 @@ pub(crate) struct MemoryCheck {
 }
 
 impl Shard {
-    pub(super) fn cursor_rules(&mut self, now: MonoTime, queue: QueueId) -> CursorRules {
-        let local = &mut self.queues[queue];
-        local.cursor_expiry.update(now, local.options.group_expires_ms);
-        CursorRules::new(now, &self.registry, local)
-    }
-
-    /// Marks the ring's abandoned cursors, and reports its backlog. The caller must arm the ring.
-    pub(crate) fn review_cursors(&mut self, now: MonoTime, key: RingId) {
-        self.wake_cursors(key);
-        let rules = self.cursor_rules(now, self.rings[key].queue);
-        let ring = &mut self.rings[key];
-        let queue = &mut self.queues[ring.queue];
-        let oldest_stored = ring.slots.oldest_stored().unwrap_or(u64::MAX);
-        let mut may_have_changed = ring.review_at <= now;
-        let mut review_at = if may_have_changed { MonoTime::NEVER } else { ring.review_at };
-        let pause_ticks = 1 + (ring.cursors.len() / CURSORS_PER_TICK) as u64;
-        let earliest_review_at = now.after_ms(pause_ticks * self.settings.ttl_tick_ms);
-        let mut count = 0;
-        for cursor in ring.cursors.iter_mut() {
-            let group = &queue.groups[cursor.id];
-            group.set_has_stored_deliveries(cursor, oldest_stored < cursor.position);
-            let abandoned_at = rules.abandoned_at(group, cursor);
-            let was_abandoned = std::mem::replace(&mut cursor.is_abandoned, abandoned_at <= now);
-            may_have_changed |= cursor.is_abandoned != was_abandoned;
-            count += u16::from(cursor.is_abandoned);
-            // An abandoned cursor may be used, and then be abandoned again.
-            let next = if cursor.is_abandoned {
-                now.after_ms(self.registry.abandoned().idle_ms)
-            } else {
-                abandoned_at
-            };
-            let next = next.min(rules.expires_at(group, cursor));
-            review_at = review_at.min(next.max(earliest_review_at));
-        }
-
-        if count == 0 {
-            ring.abandoned = None;
-        } else {
-            let seen_shortage_at = queue.shared.shortage_at(Shortage::Payload);
-            let new = || Box::new(Abandoned { seen_shortage_at, ..Abandoned::default() });
-            let abandoned = ring.abandoned.get_or_insert_with(new);
-            abandoned.cursors = count;
-            let since = std::mem::replace(&mut abandoned.seen_shortage_at, seen_shortage_at);
-            abandoned.shortage = abandoned.shortage.max(queue.shared.shortage_since(since));
-            if may_have_changed {
-                ring.restart_skipping();
-            }
-        }
-
-        let is_left = ring.had_reader && usize::from(count) == ring.cursors.len();
-        let oldest = ring.oldest_pushed().filter(|_| is_left);
-        let unattended_at = oldest.map_or(MonoTime::NEVER, |pushed| rules.old_at(pushed));
-        ring.is_unattended = unattended_at <= now;
-        ring.review_at = if ring.is_unattended { review_at } else { review_at.min(unattended_at) };
-        queue.index_by_age(key, ring);
-        queue.report_backlog(now, self.settings.shard, ring);
-        if ring.is_unattended {
-            queue.shared.track_oldest(self.settings.shards);
-            self.publish_oldest(self.rings[key].queue);
-        }
-    }
-
     /// Has every shard review the queue's rings, this one at once.
     pub(crate) fn review_everywhere(&mut self, event: &mut Event<'_>, queue: QueueId) {
         let local = &self.queues[queue];
         local.shared.request_reload();
         self.send_refresh(event, &local.queue_ref(), local.shared.shards());
         self.reload_options(event, queue);
-    }
-
-    /// Makes the abandoned cursors dormant, except those whose redeliveries, ready list or window a
-    /// push may have to update.
-    #[cold]
-    pub(crate) fn make_cursors_dormant(&mut self, now: MonoTime, key: RingId) {
-        let rules = self.cursor_rules(now, self.rings[key].queue);
-        let ring = &mut self.rings[key];
-        let queue = &self.queues[ring.queue];
-        ring.cursors.make_dormant(ring.slots.tail(), |cursor| {
-            let group = &queue.groups[cursor.id];
-            let is_dormant = cursor.is_abandoned
-                && rules.abandoned_at(group, cursor) <= now
-                && cursor.redeliveries.is_empty()
-                && (!group.holds_all() || (cursor.ready && !queue.has_window()));
-            if is_dormant {
-                group.shared.losses.set_incomplete();
-            }
-            is_dormant
-        });
-    }
-
-    pub(crate) fn wake_cursors(&mut self, key: RingId) {
-        if self.rings[key].cursors.has_dormant() {
-            self.rings[key].cursors.wake();
-            self.publish_losses(key);
-        }
     }
 
     /// Makes room for a shortage. What exceeds `steps` continues at the ring's next deadline.
@@ -189,38 +96,8 @@ impl Shard {
         }
     }
 
-    /// Drops the old messages of the unattended rings of a full queue, if its rules allow that.
-    /// Returns another shard that may have some.
-    #[cold]
-    pub(crate) fn drop_unattended(
-        &mut self,
-        now: MonoTime,
-        queue: QueueId,
-        steps: &mut usize,
-    ) -> Option<u16> {
-        let rules = self.cursor_rules(now, queue);
-        let is_old = |pushed| rules.old_at(pushed) <= now;
-        let next_ring = |shard: &Shard| shard.queues[queue].oldest().filter(|&(at, _)| is_old(at));
-        let local = &self.queues[queue];
-        let remote =
-            local.shared.oldest_elsewhere(self.settings.shard).filter(|&(_, at)| is_old(at));
-        if (next_ring(self).is_none() && remote.is_none()) || !rules.may_drop_old(local) {
-            return None;
-        }
-        while let Some((_, key)) = next_ring(self).filter(|_| *steps > 0) {
-            self.sync_ring(key);
-            self.review_cursors(now, key);
-            if self.rings[key].is_unattended {
-                self.with_ring(key, |ring, changes| ring.drop_old(is_old, steps, changes));
-            }
-            *steps = steps.saturating_sub(1 + self.rings[key].cursors.len());
-            self.arm_ring(now, key);
-        }
-        remote.map(|(shard, _)| shard)
-    }
-
     /// Deletes the ring's cursors that have been unused for `groupExpiresMs`.
-    pub(crate) fn expire_cursors(&mut self, event: &mut Event<'_>, key: RingId) {
+    pub(super) fn expire_cursors(&mut self, event: &mut Event<'_>, key: RingId) {
         let (now, queue) = (event.now, self.rings[key].queue);
         if self.options(queue).group_expires_ms.is_some() {
             let rules = self.cursor_rules(now, queue);

@@ -12,43 +12,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::deadlines::DeadlineKind;
-use crate::registry::{Hold, SharedQueue};
+use crate::registry::SharedQueue;
 use crate::routing;
-use crate::shard::event::Event;
-use crate::shard::keys::{QueueId, RingId};
-use crate::shard::long_poll::waiters::RingSelector;
-use crate::shard::{Effect, Shard};
-use crate::types::{GroupId, QueueRef, ShardMessage, Tier};
+use crate::shard::Shard;
+use crate::shard::event::{Effect, Event};
+use crate::shard::keys::QueueId;
+use crate::shard::store::deadlines::DeadlineKind;
+use crate::shard::store::unused::UnusedTimer;
+use crate::types::{QueueRef, ShardMessage, Tier};
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
-
-/// An expiry period, and the time before which idleness does not count.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ExpiryPeriod {
-    ms: Option<u64>,
-    since: MonoTime,
-}
-
-impl ExpiryPeriod {
-    pub(super) fn update(&mut self, now: MonoTime, ms: Option<u64>) {
-        if self.ms != ms {
-            *self = ExpiryPeriod { ms, since: now };
-        }
-    }
-
-    pub(super) fn end(self, last_use: MonoTime) -> MonoTime {
-        self.ms.map_or(MonoTime::NEVER, |ms| last_use.max(self.since).after_ms(ms))
-    }
-}
-
-#[derive(Debug)]
-pub(crate) struct UnusedTimer {
-    shared: Arc<SharedQueue>,
-    queue: ExpiryPeriod,
-    groups: ExpiryPeriod,
-    /// The time of its current entry in the deadline queue.
-    pub(crate) armed: MonoTime,
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct Unused {
@@ -66,47 +38,6 @@ impl Shard {
         self.unused.has_catalog = true;
     }
 
-    /// Records a pop, or the end of one, on behalf of a group.
-    #[inline]
-    pub(crate) fn touch_group(&mut self, now: MonoTime, selector: RingSelector) {
-        let RingSelector { queue, ring, group } = selector;
-        self.queues[queue].groups[group].shared.touch(now, Hold::of(ring));
-        if let Some(ring) = ring {
-            let ring = &mut self.rings[ring];
-            ring.touched = now;
-            ring.cursors[group].named_at = now;
-        }
-    }
-
-    /// Publishes whether a group has leases or parked pops on a ring, and charges the leases.
-    #[inline]
-    pub(crate) fn publish_use(&mut self, now: MonoTime, ring: RingId, group: GroupId) {
-        let ring = &mut self.rings[ring];
-        let local = &self.queues[ring.queue];
-        let state = &mut ring.cursors[group];
-        self.overhead.update_leases(&local.shared, state);
-        let in_use = state.is_busy();
-        if std::mem::replace(&mut state.in_use, in_use) != in_use {
-            let shared = &local.groups[group].shared;
-            if in_use {
-                shared.begin_use();
-            } else {
-                shared.end_use(now);
-                state.named_at = state.named_at.max(now);
-            }
-        }
-    }
-
-    /// Brings what is known about the use of all cursors up to date. The caller must arm the ring.
-    pub(crate) fn publish_ring_use(&mut self, now: MonoTime, ring: RingId) {
-        for group in self.rings[ring].cursors.awake_ids() {
-            self.publish_use(now, ring, group);
-        }
-        if self.rings[ring].needs_review(now) {
-            self.review_cursors(now, ring);
-        }
-    }
-
     /// Has the home shard start the timer of a new queue, if it needs one.
     pub(crate) fn watch_new_queue(&mut self, event: &mut Event<'_>, queue: QueueId) {
         let local = &self.queues[queue];
@@ -117,44 +48,17 @@ impl Shard {
         self.update_unused_timer(event.now, queue);
     }
 
-    /// Starts, changes or stops a queue's timer according to its options.
-    pub(crate) fn update_unused_timer(&mut self, now: MonoTime, queue: QueueId) {
-        let local = &self.queues[queue];
-        let generation = local.shared.generation();
-        if local.home != self.settings.shard || !local.options.expires_unused() {
-            self.unused.timers.remove(&generation);
-            return;
-        }
-        let timer = self.unused.timers.entry(generation).or_insert_with(|| UnusedTimer {
-            shared: Arc::clone(&local.shared),
-            queue: ExpiryPeriod::default(),
-            groups: ExpiryPeriod::default(),
-            armed: MonoTime::NEVER,
-        });
-        timer.queue.update(now, local.options.queue_expires_ms);
-        timer.groups.update(now, local.options.group_expires_ms);
-        let at = timer.queue.end(now).min(timer.groups.end(now));
-        if at < timer.armed {
-            timer.armed = at;
-            self.deadlines.insert(at, DeadlineKind::Unused(generation));
-        }
-    }
-
-    pub(crate) fn stop_unused_timer(&mut self, generation: u64) {
-        self.unused.timers.remove(&generation);
-    }
-
     /// Deletes the groups and the queue if they have been unused for long enough; re-arms the
     /// timer.
-    pub(crate) fn on_unused_deadline(&mut self, event: &mut Event<'_>, generation: u64) {
+    pub(super) fn on_unused_deadline(&mut self, event: &mut Event<'_>, generation: u64) {
         let timer = self.unused.timers.get_mut(&generation).expect("timer is armed");
         let shared = Arc::clone(&timer.shared);
         // Time during which consumers could not reach the queue does not count as idle.
         let is_here = !shared.is_dead() && self.registry.owns(shared.tenant().id(), shared.name());
         let last_unreachable =
             if is_here { self.registry.last_pause(event.now).end } else { event.now };
-        timer.queue.since = timer.queue.since.max(last_unreachable);
-        timer.groups.since = timer.groups.since.max(last_unreachable);
+        timer.queue.extend(last_unreachable);
+        timer.groups.extend(last_unreachable);
         let mut last_use = shared.renewed();
         let mut next = timer.groups.end(event.now);
         let expired_groups = shared.delete_groups(|group| {
@@ -166,7 +70,7 @@ impl Shard {
             }
             end <= event.now
         });
-        timer.queue.since = timer.queue.since.max(last_use);
+        timer.queue.extend(last_use);
         let is_in_use = shared.waiters() > 0
             || shared.has_workers_or_subscribers()
             || shared.is_only_observed();
@@ -208,7 +112,7 @@ impl Shard {
         self.run_due(now, effects);
     }
 
-    pub(crate) fn continue_rematch(&mut self, event: &mut Event<'_>) {
+    pub(super) fn continue_rematch(&mut self, event: &mut Event<'_>) {
         let Some((tenant, after)) = self.unused.rematches.pop_first() else {
             return;
         };

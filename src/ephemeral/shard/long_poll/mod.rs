@@ -9,17 +9,15 @@
 //! waiters are woken as there are messages for. With the `windowBuffer` option a waiter stays
 //! parked while its batch fills; see `window`.
 
-pub(super) mod waiters;
 mod window;
 
-use self::waiters::{Requester, RingSelector, Waiter};
-use super::cleanup::deadlines::DeadlineKind;
-use super::event::Event;
-use super::keys::{QueueId, RingId, WaiterId};
-use super::overhead::WAITER_BYTES;
-use super::queue::SHORT_READY_LIST;
-use super::{Effect, Shard};
-use crate::registry::QueueRemoved;
+use crate::shard::Shard;
+use crate::shard::event::{Effect, Event};
+use crate::shard::keys::{QueueId, RingId, RingSelector, WaiterId};
+use crate::shard::pop::cross_shard_pop::Requester;
+use crate::shard::queue::SHORT_READY_LIST;
+use crate::shard::store::deadlines::DeadlineKind;
+use crate::shard::store::waiters::Waiter;
 use crate::types::{GroupId, Reply};
 use queen_types::{MonoTime, RequestError, RequestId};
 
@@ -35,71 +33,6 @@ enum WakeAttempt {
 }
 
 impl Shard {
-    pub(crate) fn park(
-        &mut self,
-        now: MonoTime,
-        waiter_id: WaiterId,
-        waiter: Waiter,
-    ) -> Result<(), QueueRemoved> {
-        let queue = &mut self.queues[waiter.selector.queue];
-        if !queue.shared.add_waiter() {
-            return Err(QueueRemoved);
-        }
-        self.overhead.add_waiter(&queue.shared, WAITER_BYTES);
-        let first = match waiter.selector.ring {
-            Some(ring) => self.rings[ring].cursors[waiter.selector.group].waiters.insert(waiter_id),
-            None => {
-                assert_eq!(queue.home, self.settings.shard, "not the home shard");
-                let group = &mut queue.groups[waiter.selector.group];
-                group.shared.add_waiter();
-                group.waiters.insert(waiter_id)
-            }
-        };
-        assert!(first);
-        if let Some(ring) = waiter.selector.ring {
-            self.publish_use(now, ring, waiter.selector.group);
-        }
-        self.mark_window_dirty(waiter.selector.queue);
-        self.deadlines.insert(waiter.deadline, DeadlineKind::Timeout(waiter_id.serial()));
-        let traffic = self.traffic_mut(now, waiter.selector.queue);
-        traffic.pollers.begin_wait(waiter.request_id.connection_key());
-        let Waiter { selector, gaps, .. } = waiter;
-        self.waiters.insert(waiter_id, waiter);
-        if gaps && self.has_gap(selector) {
-            self.wake_for_gap(selector);
-        }
-        Ok(())
-    }
-
-    /// Removes a waiter, if it is still parked. Waiting counts as use, so this restarts the idle
-    /// period.
-    pub(crate) fn unpark(&mut self, now: MonoTime, waiter_id: WaiterId) -> Option<Waiter> {
-        let waiter = self.waiters.remove(waiter_id)?;
-        self.touch_group(now, waiter.selector);
-        let queue = &mut self.queues[waiter.selector.queue];
-        queue.shared.touch(now);
-        queue.shared.remove_waiter();
-        self.overhead.add_waiter(&queue.shared, -WAITER_BYTES);
-        let was_listed = match waiter.selector.ring {
-            Some(ring) => {
-                self.rings[ring].cursors[waiter.selector.group].waiters.remove(&waiter_id)
-            }
-            None => {
-                let group = &mut queue.groups[waiter.selector.group];
-                group.shared.remove_waiter();
-                group.waiters.remove(&waiter_id)
-            }
-        };
-        assert!(was_listed);
-        if let Some(ring) = waiter.selector.ring {
-            self.publish_use(now, ring, waiter.selector.group);
-        }
-        self.mark_window_dirty(waiter.selector.queue);
-        self.record_end_of_wait(now, waiter.selector.queue, waiter.request_id);
-        self.arm_hibernation(now, waiter.selector.queue);
-        Some(waiter)
-    }
-
     /// Delivers a ring's available messages to a group's waiters, oldest first.
     pub(crate) fn wake_waiters(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) {
         let queue = self.rings[ring].queue;
@@ -237,19 +170,6 @@ impl Shard {
         }
     }
 
-    /// Whether an older pop is parked on this ring. Its open window has priority for the messages.
-    pub(crate) fn has_older_waiter(
-        &self,
-        ring: RingId,
-        group: GroupId,
-        waiter_id: Option<WaiterId>,
-    ) -> bool {
-        waiter_id.is_some_and(|waiter_id| {
-            let waiters = &self.rings[ring].cursors[group].waiters;
-            waiters.first().is_some_and(|first| *first < waiter_id)
-        })
-    }
-
     /// Handles [`Waiter::wake_at`]. If the messages are gone, the pop stays parked and its window
     /// resets.
     pub(crate) fn on_wake_deadline(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) {
@@ -290,7 +210,7 @@ impl Shard {
 
     /// Wakes the waiters that `left` may have blocked with its open window or pending retry, and
     /// passes on a gap that it has not reported.
-    pub(crate) fn wake_after(&mut self, event: &mut Event<'_>, left: &Waiter) {
+    fn wake_after(&mut self, event: &mut Event<'_>, left: &Waiter) {
         if left.gaps && self.has_gap(left.selector) {
             self.wake_for_gap(left.selector);
         }
@@ -352,17 +272,5 @@ impl Shard {
             event.reply(waiter.request_id, reply);
         }
         self.finish_event(event);
-    }
-
-    /// Verifies that a parked pop is on its wait list. Used by tests.
-    pub(crate) fn check_waiter(&self, waiter_id: WaiterId) {
-        let waiter = self.waiters.get(waiter_id).expect("waiter is parked");
-        let queue = &self.queues[waiter.selector.queue];
-        let group = waiter.selector.group;
-        let listed = match waiter.selector.ring {
-            Some(ring) => self.rings[ring].cursors[group].waiters.contains(&waiter_id),
-            None => queue.groups[group].waiters.contains(&waiter_id),
-        };
-        assert!(listed, "waiter is missing from its wait list");
     }
 }

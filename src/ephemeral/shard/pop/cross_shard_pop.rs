@@ -11,14 +11,12 @@
 //! `Reply::Missed` to the client's core, which resubmits it with its original arrival time. A pop
 //! is thus either parked or in transit, never both, and cannot be completed twice.
 
-use crate::shard::event::Event;
-use crate::shard::keys::{QueueId, WaiterId};
-use crate::shard::long_poll::waiters::{Requester, RingSelector};
+use crate::shard::Shard;
+use crate::shard::event::{Effect, Event};
+use crate::shard::keys::{QueueId, RingSelector, WaiterId};
 use crate::shard::partition::TakeParams;
-use crate::shard::{Effect, Shard};
 use crate::types::{CrossShardPop, Delivered, GroupId, Popped, QueueRef, Reply, ShardMessage};
-use queen_types::cores_of;
-use queen_types::limits;
+use queen_types::{RequestId, cores_of};
 
 /// Returns the first shard in the bitmask at or after `from`, wrapping around.
 fn next_shard_in(shards: u64, from: u16) -> Option<u16> {
@@ -28,50 +26,10 @@ fn next_shard_in(shards: u64, from: u16) -> Option<u16> {
 }
 
 impl Shard {
-    /// Bitmask of the other shards that may have messages for a wildcard pop. It changes
-    /// concurrently, so callers must base each decision on a single read.
-    pub(crate) fn ready_remote_shards(&self, selector: RingSelector) -> u64 {
-        if self.settings.shards == 1 || selector.ring.is_some() {
-            return 0;
-        }
-        let group = &self.queues[selector.queue].groups[selector.group];
-        group.shared.ready() & !(1 << self.settings.shard)
-    }
-
-    /// Sets this shard's ready bit and schedules a notification to the home shard.
-    pub(crate) fn set_ready_bit(&mut self, queue: QueueId, group: GroupId) {
-        let state = &self.queues[queue].groups[group];
-        if state.ready.len() == 1 {
-            state.shared.set_ready(self.settings.shard, true);
-        }
-        self.schedule_ready_notification(queue, group);
-    }
-
-    pub(super) fn schedule_ready_notification(&mut self, queue: QueueId, group: GroupId) {
-        let local = &self.queues[queue];
-        if local.home != self.settings.shard {
-            self.ready_notifications.push((queue, local.shared.generation(), group));
-        }
-    }
-
-    /// Clears this shard's ready bit, unless a sweep may still find messages for a new group. With
-    /// a window buffer, `publish_window_counts` maintains the bit instead.
-    pub(crate) fn clear_ready_bit(&mut self, queue: QueueId, group: GroupId) {
-        let local = &self.queues[queue];
-        let state = &local.groups[group];
-        if self.settings.shards > 1
-            && state.holds_all()
-            && !local.has_window()
-            && !local.is_joining(group)
-        {
-            state.shared.set_ready(self.settings.shard, false);
-        }
-    }
-
     /// Starts a pop at the next ready shard in round-robin order. `ready_mask` must contain another
     /// shard. Returns the reply if local messages filled the batch, or `None` if the pop was
     /// sent on.
-    pub(crate) fn start_cross_shard_pop(
+    pub(super) fn start_cross_shard_pop(
         &mut self,
         event: &mut Event<'_>,
         selector: RingSelector,
@@ -272,29 +230,6 @@ impl Shard {
         }
     }
 
-    /// Removes drained and collected rings from the front of the ready list. Returns whether a ring
-    /// with messages may remain; if not, clears the ready bit.
-    pub(crate) fn prune_ready_list(&mut self, queue: QueueId, group: GroupId) -> bool {
-        for _ in 0..limits::EXPIRE_STEP_MAX {
-            let state = &mut self.queues[queue].groups[group];
-            let Some(&entry) = state.ready.front() else {
-                self.clear_ready_bit(queue, group);
-                return false;
-            };
-            match self.resolve_ring(entry) {
-                Some(ring) if self.rings[ring].has_available(group) => return true,
-                Some(ring) => self.rings[ring].cursors[group].ready = false,
-                None => {
-                    let state = &mut self.queues[queue].groups[group];
-                    state.stale = state.stale.saturating_sub(1);
-                }
-            }
-            let state = &mut self.queues[queue].groups[group];
-            state.ready.pop_front();
-        }
-        true
-    }
-
     /// Sends `Ready` if the group has waiters and no earlier notification is in flight.
     pub(crate) fn notify_home(&self, queue: QueueId, group: GroupId, effects: &mut Vec<Effect>) {
         let local = &self.queues[queue];
@@ -334,25 +269,16 @@ impl Shard {
             self.resume_across_shards(event, oldest, ready_mask, Some(from));
         }
     }
+}
 
-    /// Recomputes the ready bits, for example after the window buffer was enabled or disabled.
-    pub(crate) fn republish_ready_bits(&mut self, queue: QueueId) {
-        if self.settings.shards == 1 {
-            return;
-        }
-        self.mark_window_dirty(queue);
-        if self.queues[queue].has_window() {
-            return;
-        }
-        for group in self.queues[queue].wildcard_groups.clone() {
-            let state = &self.queues[queue].groups[group];
-            let ready = !state.ready.is_empty() || self.queues[queue].is_joining(group);
-            state.shared.set_ready(self.settings.shard, ready);
-            if ready {
-                self.schedule_ready_notification(queue, group);
-            }
-        }
-    }
+/// The request details needed to send a pop to other shards.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Requester {
+    pub(crate) request_id: RequestId,
+    /// Whether the pop resumes long polling if it finds nothing.
+    pub(crate) waits: bool,
+    /// The shard to visit first; `None` uses round-robin order.
+    pub(crate) first: Option<u16>,
 }
 
 #[cfg(test)]

@@ -4,25 +4,23 @@
 //! for some (see `long_poll`). A *wildcard* pop names no partition, and may be sent to other shards
 //! (see `cross_shard_pop`).
 
-mod cross_shard_pop;
-mod gaps;
-pub(super) mod moves;
-mod response_size;
+pub(super) mod cross_shard_pop;
 mod settle;
 
 use std::sync::Arc;
 
-use super::event::Event;
-use super::keys::{QueueId, RingId, WaiterId};
-use super::long_poll::waiters::{Requester, RingSelector, Waiter};
-use super::overhead::WAITER_BYTES;
-use super::partition::{Cursor, Progress, Ring, TakeLimits, TakeParams};
-use super::queue::LocalQueue;
-use super::{LOOKUP_ATTEMPTS_MAX, Shard};
+use self::cross_shard_pop::Requester;
 use crate::registry::{CURSOR_BYTES, GroupScope, Hold, PopMode};
+use crate::shard::event::Event;
+use crate::shard::keys::{QueueId, RingId, RingSelector, WaiterId};
+use crate::shard::partition::{Cursor, Progress, ResponseSize, TakeLimits, TakeParams};
+use crate::shard::queue::LocalQueue;
+use crate::shard::store::overhead::WAITER_BYTES;
+use crate::shard::store::responses::response_bytes;
+use crate::shard::store::waiters::Waiter;
+use crate::shard::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::types::{Delivered, GroupId, Pop, Popped, Reply};
-use queen_types::limits;
-use queen_types::{BufferCharge, RequestError, RequestId, TenantId};
+use queen_types::{BufferCharge, RequestError, RequestId, TenantId, limits};
 
 /// The cost of a ring that has nothing to deliver, in the unit of [`limits::EXPIRE_STEP_MAX`].
 const EMPTY_RING_STEPS: usize = 8;
@@ -347,22 +345,9 @@ impl Shard {
         self.arm_ring(event.now, ring);
     }
 
-    /// Makes a lingering message live, so that it outlasts a lease. Returns `false` if it does not fit.
-    #[cold]
-    fn revive(&mut self, key: RingId, sequence: u64) -> bool {
-        let Ring { queue, ref slots, .. } = self.rings[key];
-        let fits =
-            self.reserve_for_revival(queue, &slots.get(sequence).expect("it lingers").payload);
-        if fits {
-            self.with_ring(key, |ring, _| ring.revive_lingering(sequence));
-            self.publish_oldest(queue);
-        }
-        fits
-    }
-
     /// Fills the batch from the ready rings in order. A ring with messages left moves to the back
     /// of the list, so that a busy partition cannot starve the others.
-    pub(crate) fn take_round_robin(
+    fn take_round_robin(
         &mut self,
         event: &mut Event<'_>,
         queue: QueueId,
@@ -419,34 +404,8 @@ impl Shard {
         }
     }
 
-    /// Builds the reply for messages that have just been taken, and takes the group's gap.
-    pub(crate) fn popped(
-        &mut self,
-        selector: RingSelector,
-        take: TakeParams,
-        messages: Vec<Delivered>,
-    ) -> Popped {
-        let gap = take.gaps && self.take_gap(selector);
-        let gap_ring = selector.ring.filter(|_| gap);
-        let LocalQueue { shared, groups, .. } = &self.queues[selector.queue];
-        let group = &groups[selector.group].shared;
-        Popped {
-            queue: Arc::clone(shared.name()),
-            tenant: shared.tenant().id(),
-            generation: shared.generation(),
-            group: selector.group,
-            group_serial: group.serial(),
-            incarnation: self.settings.incarnation.for_generation(shared.generation()),
-            auto_ack: take.auto_ack,
-            gap,
-            gap_partition: gap_ring.map(|ring| Arc::clone(&self.rings[ring].partition)),
-            charge: self.charge_response(selector.queue, take.peer, &messages),
-            messages,
-        }
-    }
-
     /// Expires a ring's overdue leases and messages, then offers the redeliveries to waiters.
-    pub(crate) fn refresh_ring(&mut self, event: &mut Event<'_>, ring: RingId) {
+    fn refresh_ring(&mut self, event: &mut Event<'_>, ring: RingId) {
         let mut steps = limits::EXPIRE_STEP_MAX;
         self.refresh_ring_within(event, ring, &mut steps);
     }
@@ -465,5 +424,37 @@ impl Shard {
             self.wake_waiters(event, ring, group);
         }
         outcome.value
+    }
+
+    /// Gives a wildcard pop a gap if its group has dormant cursors, and has all shards wake them.
+    fn assume_dormant_losses(&mut self, event: &mut Event<'_>, selector: RingSelector) {
+        let losses = &self.queues[selector.queue].groups[selector.group].shared.losses;
+        if losses.take_incomplete() {
+            losses.set_gap();
+            self.review_everywhere(event, selector.queue);
+        }
+    }
+
+    /// Sets [`Event::response_size`] for a pop that already has the messages in `taken`.
+    pub(crate) fn begin_take(
+        &self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        take: TakeParams,
+        taken: &[Delivered],
+    ) {
+        let taken_bytes = response_bytes(taken);
+        event.response_size = ResponseSize::new(
+            self.response_budget(queue).allowed_bytes_for(take.peer).saturating_sub(taken_bytes),
+        );
+    }
+
+    /// Leaves no room in the response if no more messages may be leased. A check on arrival is not
+    /// enough, because one push can fill the parked pops of thousands of groups.
+    #[inline]
+    fn limit_leases(&self, event: &mut Event<'_>, queue: QueueId, take: TakeParams) {
+        if !take.auto_ack && self.check_leases(queue).is_err() {
+            event.response_size = ResponseSize::new(0);
+        }
     }
 }

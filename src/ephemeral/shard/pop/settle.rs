@@ -4,15 +4,12 @@
 //! `Shard::apply` calls [`Shard::ack`], and the event loop calls [`Shard::requeue`]. Both wake the
 //! waiters for messages that become available again.
 
-use crate::shard::event::Event;
-use crate::shard::keys::RingId;
-use crate::shard::long_poll::waiters::RingSelector;
+use crate::shard::Shard;
+use crate::shard::event::{Effect, Event};
+use crate::shard::keys::{RingId, RingSelector};
 use crate::shard::partition::Ring;
-use crate::shard::queue::lifecycle::RingOutcome;
-use crate::shard::{Effect, Shard};
-use crate::types::{
-    Ack, AckOutcome, AckStatus, Delivered, GroupId, IdPrefix, MessageId, Popped, Reply,
-};
+use crate::shard::store::rings::RingOutcome;
+use crate::types::{Ack, AckOutcome, AckStatus, GroupId, IdPrefix, MessageId, Popped, Reply};
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 impl Shard {
@@ -146,45 +143,5 @@ impl Shard {
             self.publish_oldest(queue);
             self.arm_ring(event.now, ring);
         }
-    }
-
-    /// Requeues an `autoAck` message. If its quota was already released it must be reserved again,
-    /// and the message is dropped if that fails. Returns the groups to wake.
-    fn requeue_auto_acked(
-        &mut self,
-        now: MonoTime,
-        key: RingId,
-        group: GroupId,
-        message: Delivered,
-    ) -> Vec<GroupId> {
-        let ring = &self.rings[key];
-        let queue = ring.queue;
-        if ring.is_newer_than(message.sequence) {
-            // If the partition was collected and created again, nothing else reports this loss.
-            self.set_gap(RingSelector { queue, ring: Some(key), group });
-            return Vec::new();
-        }
-        if ring.cursors[group].needs(message.sequence) {
-            return Vec::new();
-        }
-        let RingOutcome { value: is_live, redelivered } =
-            self.with_ring(key, |ring, changes| ring.requeue_live(group, &message, changes));
-        if is_live {
-            return redelivered;
-        }
-        if self.with_ring(key, |ring, _| ring.skip_if_dropped(group, message.sequence)).value {
-            return Vec::new();
-        }
-        let options = self.ring_options(queue);
-        let expired = self.rings[key].deadline(options, message.pushed, message.ttl) <= now;
-        if expired || !self.reserve_for_revival(queue, &message.payload) {
-            self.with_ring(key, |ring, changes| {
-                ring.record_lost(group, message.sequence);
-                changes.dropped.ttl += u64::from(expired);
-                changes.dropped.bounds += u64::from(!expired);
-            });
-            return Vec::new();
-        }
-        self.with_ring(key, |ring, changes| ring.revive(group, message, changes)).redelivered
     }
 }

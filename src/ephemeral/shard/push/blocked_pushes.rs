@@ -18,11 +18,11 @@ use super::PushOutcome;
 use super::capacity::CapacityRequest;
 use crate::registry::OverheadCharge;
 use crate::shard::Shard;
-use crate::shard::cleanup::deadlines::DeadlineKind;
 use crate::shard::cleanup::expiry::SLICE_INTERVAL_MS;
 use crate::shard::event::Event;
 use crate::shard::partition::Progress;
 use crate::shard::queue::name_index::{NameRef, QueueName};
+use crate::shard::store::deadlines::DeadlineKind;
 use crate::types::{Push, Reply};
 use queen_types::{MonoTime, RequestError, RequestId, TenantId, limits};
 
@@ -105,7 +105,7 @@ impl BlockedPushes {
 
 impl Shard {
     /// Blocks a push to a queue that has no blocked pushes yet.
-    pub(crate) fn block_push(
+    pub(super) fn block_push(
         &mut self,
         now: MonoTime,
         tenant: TenantId,
@@ -126,7 +126,7 @@ impl Shard {
     }
 
     /// Appends a push to those already blocked. Fails if there are too many.
-    pub(crate) fn block_behind(
+    pub(super) fn block_behind(
         &mut self,
         now: MonoTime,
         tenant: TenantId,

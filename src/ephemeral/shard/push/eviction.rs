@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use super::capacity::EXTRA_REMOVAL_STEPS;
 use crate::shard::Shard;
-use crate::shard::cleanup::deadlines::{DeadlineKind, Deadlines};
 use crate::shard::cleanup::expiry::SLICE_INTERVAL_MS;
 use crate::shard::event::Event;
 use crate::shard::keys::QueueId;
-use crate::shard::queue::lifecycle::RingOutcome;
+use crate::shard::store::deadlines::{DeadlineKind, Deadlines};
+use crate::shard::store::rings::RingOutcome;
 use crate::types::{
     Amount, EvictionTurn, Overdraft, Policy, PushStamp, Reply, ShardMessage, StoredPush,
 };
@@ -32,11 +32,11 @@ pub(crate) struct EvictionTimers(BTreeMap<u64, Timer>);
 #[derive(Debug)]
 struct Timer {
     at: MonoTime,
-    task: Task,
+    action: TimerAction,
 }
 
 #[derive(Debug)]
-enum Task {
+enum TimerAction {
     Continue(EvictionTurn),
     Watch(Arc<Overdraft>),
 }
@@ -50,16 +50,21 @@ impl EvictionTimers {
         self.0.get(&generation).map(|timer| timer.at)
     }
 
-    fn set(&mut self, deadlines: &mut Deadlines, at: MonoTime, task: Task) {
-        let (Task::Continue(EvictionTurn { overdraft, .. }) | Task::Watch(overdraft)) = &task;
+    fn set(&mut self, deadlines: &mut Deadlines, at: MonoTime, action: TimerAction) {
+        let (TimerAction::Continue(EvictionTurn { overdraft, .. }) | TimerAction::Watch(overdraft)) =
+            &action;
         deadlines.insert(at, DeadlineKind::Eviction(overdraft.queue.generation));
-        self.0.insert(overdraft.queue.generation, Timer { at, task });
+        self.0.insert(overdraft.queue.generation, Timer { at, action });
     }
 
     /// Ensures that this shard notices if the one that has the turn stalls.
     fn watch(&mut self, deadlines: &mut Deadlines, now: MonoTime, overdraft: &Arc<Overdraft>) {
         if !self.0.contains_key(&overdraft.queue.generation) {
-            self.set(deadlines, now.after_ms(SHARD_STALL_MS), Task::Watch(Arc::clone(overdraft)));
+            self.set(
+                deadlines,
+                now.after_ms(SHARD_STALL_MS),
+                TimerAction::Watch(Arc::clone(overdraft)),
+            );
         }
     }
 }
@@ -108,7 +113,7 @@ impl Shard {
             // With nothing to evict, a sweep or another shard's push has yet to finish.
             let can_evict = self.queues[queue].oldest().is_some();
             let at = if can_evict { now.next_us() } else { now.after_ms(SLICE_INTERVAL_MS) };
-            self.evictions.set(&mut self.deadlines, at, Task::Continue(turn));
+            self.evictions.set(&mut self.deadlines, at, TimerAction::Continue(turn));
         }
     }
 
@@ -140,11 +145,11 @@ impl Shard {
     }
 
     pub(crate) fn on_eviction_deadline(&mut self, event: &mut Event<'_>, generation: u64) {
-        match self.evictions.0.remove(&generation).expect("the deadline is current").task {
-            Task::Continue(turn) => self.take_eviction_turn(event, turn),
-            Task::Watch(overdraft) => {
+        match self.evictions.0.remove(&generation).expect("the deadline is current").action {
+            TimerAction::Continue(turn) => self.take_eviction_turn(event, turn),
+            TimerAction::Watch(overdraft) => {
                 if let Some(at) = overdraft.check_progress(event.now, |push| reply(event, push)) {
-                    self.evictions.set(&mut self.deadlines, at, Task::Watch(overdraft));
+                    self.evictions.set(&mut self.deadlines, at, TimerAction::Watch(overdraft));
                 }
             }
         }
@@ -199,16 +204,5 @@ impl Shard {
         let is_older = local.oldest().is_none_or(|(oldest, _)| pushed_at < oldest);
         // A sweep may yet find older messages here, or free those that a reset has dropped.
         (is_older && local.is_indexed_by_age()).then_some(shard)
-    }
-
-    /// Publishes the stamp of the oldest local message, if the queue tracks it.
-    pub(crate) fn publish_oldest(&mut self, queue: QueueId) {
-        let local = &self.queues[queue];
-        if local.shared.tracks_oldest() {
-            let oldest = local.oldest().map(|(pushed_at, _)| pushed_at);
-            // During a sweep, this shard may have older messages than any other.
-            let oldest = if local.is_indexed_by_age() { oldest } else { Some(PushStamp::ZERO) };
-            local.shared.set_oldest(self.settings.shard, oldest);
-        }
     }
 }

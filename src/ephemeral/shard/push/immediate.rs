@@ -15,8 +15,7 @@ use std::sync::Arc;
 
 use crate::shard::Shard;
 use crate::shard::event::Event;
-use crate::shard::keys::{QueueId, RingId};
-use crate::shard::long_poll::waiters::RingSelector;
+use crate::shard::keys::{QueueId, RingId, RingSelector};
 use crate::shard::partition::TakeParams;
 use crate::types::{AckStatus, Amount, Delivered, MessageTtl, Popped, Push, Reply, ShardMessage};
 use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, limits};
@@ -45,7 +44,7 @@ impl Shard {
     /// Completes a push of `count` messages to the ring in [`Shard::arriving`], whose local waiters
     /// have been served. Offers the messages to the home shard, expires those that are due, and
     /// returns the number that expired undelivered.
-    pub(crate) fn finish_arrival(
+    pub(super) fn finish_arrival(
         &mut self,
         event: &mut Event<'_>,
         ring: RingId,

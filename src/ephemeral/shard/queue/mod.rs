@@ -1,11 +1,13 @@
 //! A shard's local state for one queue: its rings (partitions), consumer groups and cached options.
 
-mod attachments;
-pub(super) mod hibernate;
-pub(super) mod lifecycle;
+pub(super) mod depth;
+pub(super) mod expiry_period;
+mod lifecycle;
 pub(super) mod name_index;
 mod partition_map;
+mod pollers;
 mod ring_index;
+pub(super) mod traffic;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,15 +15,15 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use smallvec::SmallVec;
 
+use self::expiry_period::ExpiryPeriod;
 use self::partition_map::PartitionMap;
 use self::ring_index::RingIndex;
-use super::cleanup::unused::ExpiryPeriod;
-use super::collections::per_group::PerGroup;
-use super::keys::{RingId, RingRef, WaiterId};
-use super::partition::{Cursor, Ring};
-use super::traffic::LocalTraffic;
+use self::traffic::LocalTraffic;
 use crate::registry::{GroupScope, QueueRemoved, SharedGroup, SharedQueue};
-use crate::types::{EffectiveOptions, GroupId, Policy, PushStamp, QueueRef};
+use crate::shard::collections::per_group::PerGroup;
+use crate::shard::keys::{RingId, RingRef, WaiterId};
+use crate::shard::partition::{Cursor, Ring};
+use crate::types::{EffectiveOptions, GroupId, Policy, PushStamp, QueueRef, WindowBuffer};
 use queen_types::{MonoTime, PartitionBacklog};
 
 /// A consumer group's state across the local partitions, used by wildcard pops (those that name no
@@ -361,5 +363,16 @@ impl LocalQueue {
                 index.insert(Arc::clone(group.name()), id);
             }
         }
+    }
+
+    /// Whether the window buffer is enabled.
+    pub(crate) fn has_window(&self) -> bool {
+        self.options.window_buffer != WindowBuffer::default()
+    }
+
+    pub(crate) fn overhead_bytes(&self) -> i64 {
+        let own_bytes = if self.was_placeholder { 0 } else { size_of::<LocalQueue>() };
+        (own_bytes + self.groups.len() * size_of::<QueueGroup>()) as i64
+            + self.traffic.charged_bytes
     }
 }

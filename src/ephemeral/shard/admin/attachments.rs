@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::registry::{Attachment, SharedTenant};
-use crate::shard::event::Event;
-use crate::shard::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
+use crate::shard::event::{Effect, Event};
+use crate::shard::{LOOKUP_ATTEMPTS_MAX, Shard};
 use queen_types::{MonoTime, RequestError};
 
 impl Shard {

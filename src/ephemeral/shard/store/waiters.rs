@@ -3,9 +3,8 @@
 
 use hashbrown::HashMap;
 
-use crate::shard::keys::{QueueId, RingId, WaiterId};
+use crate::shard::keys::{QueueId, RingSelector, WaiterId};
 use crate::shard::partition::TakeParams;
-use crate::types::GroupId;
 use queen_types::{MonoTime, RequestId};
 
 /// A parked pop.
@@ -23,25 +22,6 @@ pub(crate) struct Waiter {
     /// When to try the pop again before its timeout: at the end of its open window, or soon after
     /// it was interrupted.
     pub(crate) wake_at: Option<MonoTime>,
-}
-
-/// The rings (partitions) that a pop reads, and its consumer group.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RingSelector {
-    pub(crate) queue: QueueId,
-    /// `None` selects all rings of the queue (a wildcard pop).
-    pub(crate) ring: Option<RingId>,
-    pub(crate) group: GroupId,
-}
-
-/// The request details needed to send a pop to other shards.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Requester {
-    pub(crate) request_id: RequestId,
-    /// Whether the pop resumes long polling if it finds nothing.
-    pub(crate) waits: bool,
-    /// The shard to visit first; `None` uses round-robin order.
-    pub(crate) first: Option<u16>,
 }
 
 impl Waiter {
@@ -130,6 +110,7 @@ impl Waiters {
 mod tests {
     use super::*;
     use crate::shard::keys::SlabKey;
+    use crate::types::GroupId;
 
     #[test]
     fn tables_shrink_after_burst() {

@@ -5,16 +5,14 @@
 //! gap of a group that holds all partitions is shared between shards. That of any other group stays
 //! in the cursor, so that a partition which it has left causes no gaps in the one that it reads.
 
+use super::deadlines::DeadlineKind;
 use crate::shard::Shard;
-use crate::shard::cleanup::deadlines::DeadlineKind;
-use crate::shard::event::Event;
-use crate::shard::keys::RingId;
-use crate::shard::long_poll::waiters::RingSelector;
+use crate::shard::keys::{RingId, RingSelector};
 use queen_types::MonoTime;
 
 impl Shard {
     #[cold]
-    pub(crate) fn publish_losses(&mut self, ring: RingId) {
+    pub(super) fn publish_losses(&mut self, ring: RingId) {
         let queue = self.rings[ring].queue;
         for (group, skipped) in self.rings[ring].cursors.take_losses() {
             self.queues[queue].groups[group].shared.losses.add_skipped(skipped);
@@ -36,15 +34,6 @@ impl Shard {
         }
         if is_new {
             self.schedule_ready_notification(selector.queue, selector.group);
-        }
-    }
-
-    /// Gives a wildcard pop a gap if its group has dormant cursors, and has all shards wake them.
-    pub(crate) fn assume_dormant_losses(&mut self, event: &mut Event<'_>, selector: RingSelector) {
-        let losses = &self.queues[selector.queue].groups[selector.group].shared.losses;
-        if losses.take_incomplete() {
-            losses.set_gap();
-            self.review_everywhere(event, selector.queue);
         }
     }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::*;
 use crate::registry::{QueueRegistry, RegistryConfig};
 use crate::routing;
-use crate::shard::{Effect, ShardSettings};
+use crate::shard::{Effect, Shard, ShardSettings};
 use crate::types::{
     Command, Configure, Incarnation, Policy, Pop, Popped, Push, Pushed, QueueOptions, Reply,
     WindowBuffer,

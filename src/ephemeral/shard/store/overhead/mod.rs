@@ -4,13 +4,10 @@
 //! registry then rejects requests that need more memory than is left. With tenancy, each change is
 //! also charged to its tenant, at once.
 
-use super::Shard;
-use super::event::Event;
-use super::keys::QueueId;
-use super::partition::{Cursor, ResponseSize, Ring, TakeParams};
-use super::queue::{LocalQueue, QueueGroup};
-use crate::registry::{CURSOR_BYTES, OverheadCharge, SharedQueue};
-use queen_types::{DEFAULT_PARTITION, RESPONSE_BUDGET_FULL, RequestError, TenantId};
+use crate::registry::{CURSOR_BYTES, SharedQueue};
+use crate::shard::Shard;
+use crate::shard::partition::{Cursor, Ring};
+use queen_types::DEFAULT_PARTITION;
 
 /// Smaller changes are not published, so a steady workload writes no shared cache line.
 const PUBLISH_BYTES: i64 = 16 * 1024;
@@ -34,14 +31,6 @@ pub(crate) struct UnpublishedOverhead {
     pub(crate) has_tenancy: bool,
     /// Zero with tenancy, where the registry charges the cursors.
     cursor_bytes: i64,
-}
-
-impl LocalQueue {
-    pub(crate) fn overhead_bytes(&self) -> i64 {
-        let own_bytes = if self.was_placeholder { 0 } else { size_of::<LocalQueue>() };
-        (own_bytes + self.groups.len() * size_of::<QueueGroup>()) as i64
-            + self.traffic.charged_bytes
-    }
 }
 
 impl UnpublishedOverhead {
@@ -111,45 +100,6 @@ impl Shard {
             self.registry.overhead().add_storage(std::mem::take(&mut self.overhead.storage));
             self.registry.overhead().add_leases(std::mem::take(&mut self.overhead.leases));
         }
-    }
-
-    /// Charges a tenant for a request that waits. Without tenancy, it charges nothing.
-    ///
-    /// # Errors
-    /// [`RequestError::Overloaded`] if the tenant has too many such requests.
-    pub(crate) fn charge_waiting(
-        &mut self,
-        tenant: TenantId,
-        bytes: usize,
-    ) -> Result<Option<OverheadCharge>, RequestError> {
-        if !self.overhead.has_tenancy {
-            return Ok(None);
-        }
-        OverheadCharge::waiting(self.tenants.get(&self.registry, tenant)?, bytes).map(Some)
-    }
-
-    #[inline]
-    fn check_leases(&self, queue: QueueId) -> Result<(), RequestError> {
-        self.registry.overhead().check_leases()?;
-        if self.overhead.has_tenancy {
-            self.queues[queue].shared.tenant().overhead().check_leases()?;
-        }
-        Ok(())
-    }
-
-    /// Leaves no room in the response if no more messages may be leased. A check on arrival is not
-    /// enough, because one push can fill the parked pops of thousands of groups.
-    #[inline]
-    pub(crate) fn limit_leases(&self, event: &mut Event<'_>, queue: QueueId, take: TakeParams) {
-        if !take.auto_ack && self.check_leases(queue).is_err() {
-            event.response_size = ResponseSize::new(0);
-        }
-    }
-
-    /// The error for a pop that had no room for its first message.
-    #[cold]
-    pub(crate) fn no_room_error(&self, queue: QueueId, auto_ack: bool) -> RequestError {
-        self.check_leases(queue).err().filter(|_| !auto_ack).unwrap_or(RESPONSE_BUDGET_FULL)
     }
 }
 

@@ -7,11 +7,10 @@
 
 use std::collections::VecDeque;
 
+use super::sweeps::RING_VISIT_STEPS;
 use crate::registry::{GroupScope, SharedQueue};
 use crate::shard::Shard;
-use crate::shard::admin::sweep::RING_VISIT_STEPS;
-use crate::shard::keys::{HibernatedId, QueueId, SlabKey};
-use crate::shard::long_poll::waiters::RingSelector;
+use crate::shard::keys::{HibernatedId, QueueId, RingSelector, SlabKey};
 use crate::shard::queue::LocalQueue;
 use queen_types::{MonoTime, MovedQueues, PlacementKey, limits};
 
@@ -33,12 +32,6 @@ impl MoveScans {
 }
 
 impl Shard {
-    /// Makes the next pop with `gaps=true` report a gap, for each group and named partition of these
-    /// queues. [`Shard::run_due`] does the work.
-    pub fn set_gaps(&mut self, moved: MovedQueues) {
-        self.moves.pending.push_back(moved);
-    }
-
     pub(crate) fn continue_move_scan(&mut self, now: MonoTime) {
         let mut steps = 0;
         while steps < limits::EXPIRE_STEP_MAX && !self.moves.pending.is_empty() {
@@ -58,7 +51,7 @@ impl Shard {
     }
 
     /// Sets the queue's gaps if the scan in progress covers it. Returns the steps that it has used.
-    pub(crate) fn set_hibernated_gaps(&mut self, key: HibernatedId) -> usize {
+    pub(super) fn set_hibernated_gaps(&mut self, key: HibernatedId) -> usize {
         let Some(queue) = self.hibernated.get_mut(key).filter(|it| self.moves.covers(&it.shared))
         else {
             return 0;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::LocalQueue;
 use crate::shard::partition::{Cursor, Ring};
-use crate::shard::queue::LocalQueue;
 use crate::types::{Depth, GroupDepth, GroupId, PartitionDepth};
 use queen_types::BufferCharge;
 

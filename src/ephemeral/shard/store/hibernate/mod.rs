@@ -10,14 +10,14 @@
 
 use std::sync::Arc;
 
-use super::LocalQueue;
-use super::name_index::QueueKey;
+use super::candidates::CandidateId;
+use super::deadlines::DeadlineKind;
 use crate::registry::SharedQueue;
 use crate::shard::Shard;
-use crate::shard::cleanup::deadlines::DeadlineKind;
-use crate::shard::cleanup::reclaim::CandidateId;
 use crate::shard::keys::{HibernatedId, QueueId};
 use crate::shard::partition::{Cursor, Ring, RingCheckpoint};
+use crate::shard::queue::LocalQueue;
+use crate::shard::queue::name_index::QueueKey;
 use crate::types::GroupId;
 use queen_types::MonoTime;
 

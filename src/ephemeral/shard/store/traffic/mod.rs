@@ -5,17 +5,15 @@
 //!
 //! [`SharedQueue::traffic`]: crate::registry::SharedQueue::traffic
 
-mod pollers;
-
 use std::collections::VecDeque;
 
-use self::pollers::Pollers;
-use super::Shard;
-use super::keys::QueueId;
-use super::partition::TakeParams;
-use super::queue::LocalQueue;
-use super::queue::name_index::QueueKey;
 use crate::registry::CONSUMER_GRACE_MS;
+use crate::shard::Shard;
+use crate::shard::keys::QueueId;
+use crate::shard::partition::TakeParams;
+use crate::shard::queue::LocalQueue;
+use crate::shard::queue::name_index::QueueKey;
+use crate::shard::queue::traffic::LocalTraffic;
 use crate::types::Delivered;
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
@@ -24,19 +22,6 @@ const PUBLISH_DELAY_MS: u64 = 100;
 
 /// The number of queues whose counts one event may publish.
 const PUBLISH_QUEUES_MAX: usize = 512;
-
-/// The counts of one queue that this shard has not published yet, and its pollers.
-#[derive(Debug, Default)]
-pub(crate) struct LocalTraffic {
-    pub(crate) pushed: u64,
-    pub(crate) rejected: u64,
-    popped: u64,
-    wait_us: u64,
-    pub(crate) pollers: Pollers,
-    /// The memory of `pollers` that is counted in the shard's overhead.
-    pub(crate) charged_bytes: i64,
-    is_changed: bool,
-}
 
 /// The queues that have counts to publish.
 #[derive(Debug, Default)]
@@ -118,7 +103,7 @@ impl Shard {
     }
 
     /// Keeps a poller live when its pop is no longer parked.
-    pub(crate) fn record_end_of_wait(
+    pub(super) fn record_end_of_wait(
         &mut self,
         now: MonoTime,
         key: QueueId,
@@ -186,7 +171,7 @@ impl Shard {
     }
 
     /// Adds a queue's counts to its totals.
-    pub(crate) fn publish_traffic(&mut self, now: MonoTime, key: QueueId) {
+    pub(super) fn publish_traffic(&mut self, now: MonoTime, key: QueueId) {
         let LocalQueue { shared, traffic, .. } = &mut self.queues[key];
         if !std::mem::take(&mut traffic.is_changed) {
             return;
@@ -208,7 +193,7 @@ impl Shard {
     }
 
     /// Cancels the publication for a queue that has been deleted.
-    pub(crate) fn discard_traffic(&mut self, queue: &LocalQueue) {
+    pub(super) fn discard_traffic(&mut self, queue: &LocalQueue) {
         if queue.traffic.is_changed {
             self.changed_queues.remove_one();
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::*;
 use crate::registry::{QueueRegistry, RegistryConfig};
 use crate::routing::{self, ShardTarget};
-use crate::shard::{Effect, ShardSettings};
+use crate::shard::{Effect, Shard, ShardSettings};
 use crate::types::{
     Ack, AckItem, AckStatus, Command, Configure, Incarnation, Policy, Pop, Push, QueueOptions,
     ShardMessage,

@@ -31,7 +31,7 @@ const HALF_OF_GRANT: &str = "the queue's partitions and their groups may use onl
 
 impl Shard {
     /// Fails if the queue may not have another partition.
-    pub(crate) fn check_partition_limit(&self, queue: &LocalQueue) -> Result<(), RequestError> {
+    pub(super) fn check_partition_limit(&self, queue: &LocalQueue) -> Result<(), RequestError> {
         if queue.partitions.len() >= limits::PARTITIONS_MAX {
             return Err(TOO_MANY_PARTITIONS);
         }

@@ -7,42 +7,21 @@
 //! A pop is limited before it takes messages. Undoing it afterwards could lose `autoAck` messages,
 //! because their space in the queue may have been reused.
 
+use std::sync::Arc;
+
 use crate::shard::Shard;
-use crate::shard::event::Event;
-use crate::shard::keys::QueueId;
-use crate::shard::partition::{ResponseSize, TakeParams};
-use crate::types::{Delivered, Reply};
+use crate::shard::keys::{QueueId, RingSelector};
+use crate::shard::partition::TakeParams;
+use crate::shard::queue::LocalQueue;
+use crate::types::{Delivered, Popped, Reply};
 use queen_types::{
-    BufferBudget, BufferCharge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError, TenantBudget,
-    TenantId,
+    BufferCharge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError, TenantBudget, TenantId,
 };
 
 /// Estimated size of a partition or group in a depth report, excluding its name.
 const DEPTH_ROW_BYTES: usize = 64;
 
 impl Shard {
-    pub fn with_response_budget(self, responses: BufferBudget) -> Shard {
-        Shard { responses, ..self }
-    }
-
-    pub fn responses(&self) -> &BufferBudget {
-        &self.responses
-    }
-
-    /// Sets [`Event::response_size`] for a pop that already has the messages in `taken`.
-    pub(crate) fn begin_take(
-        &self,
-        event: &mut Event<'_>,
-        queue: QueueId,
-        take: TakeParams,
-        taken: &[Delivered],
-    ) {
-        let taken_bytes = response_bytes(taken);
-        event.response_size = ResponseSize::new(
-            self.response_budget(queue).allowed_bytes_for(take.peer).saturating_sub(taken_bytes),
-        );
-    }
-
     pub(crate) fn charge_response(
         &self,
         queue: QueueId,
@@ -87,12 +66,38 @@ impl Shard {
     }
 
     #[inline]
-    fn response_budget(&self, queue: QueueId) -> TenantBudget<'_> {
+    pub(crate) fn response_budget(&self, queue: QueueId) -> TenantBudget<'_> {
         self.responses.for_tenant(self.queues[queue].shared.tenant().id())
+    }
+
+    /// Builds the reply for messages that have just been taken, and takes the group's gap.
+    pub(crate) fn popped(
+        &mut self,
+        selector: RingSelector,
+        take: TakeParams,
+        messages: Vec<Delivered>,
+    ) -> Popped {
+        let gap = take.gaps && self.take_gap(selector);
+        let gap_ring = selector.ring.filter(|_| gap);
+        let LocalQueue { shared, groups, .. } = &self.queues[selector.queue];
+        let group = &groups[selector.group].shared;
+        Popped {
+            queue: Arc::clone(shared.name()),
+            tenant: shared.tenant().id(),
+            generation: shared.generation(),
+            group: selector.group,
+            group_serial: group.serial(),
+            incarnation: self.settings.incarnation.for_generation(shared.generation()),
+            auto_ack: take.auto_ack,
+            gap,
+            gap_partition: gap_ring.map(|ring| Arc::clone(&self.rings[ring].partition)),
+            charge: self.charge_response(selector.queue, take.peer, &messages),
+            messages,
+        }
     }
 }
 
-fn response_bytes(messages: &[Delivered]) -> usize {
+pub(crate) fn response_bytes(messages: &[Delivered]) -> usize {
     messages
         .iter()
         .map(|message| Delivered::response_bytes(&message.partition, &message.payload))

@@ -39,7 +39,7 @@ pub(super) fn for_each_keeper(queue: &SharedQueue, visit: impl FnMut(&SharedGrou
 
 impl Shard {
     /// Whether an empty ring must stay after its idle time.
-    pub(super) fn is_kept_when_idle(&mut self, now: MonoTime, key: RingId) -> bool {
+    pub(crate) fn is_kept_when_idle(&mut self, now: MonoTime, key: RingId) -> bool {
         let rules = self.cursor_rules(now, self.rings[key].queue);
         let ring = &self.rings[key];
         let queue = &self.queues[ring.queue];

@@ -1,15 +1,15 @@
 //! Decides when the cursors of a queue are abandoned, and when they expire.
 
-use super::unused::ExpiryPeriod;
 use crate::registry::{Pause, PopMode, QueueRegistry, SharedGroup};
 use crate::shard::partition::Cursor;
+use crate::shard::queue::expiry_period::ExpiryPeriod;
 use crate::shard::queue::{LocalQueue, QueueGroup};
 use crate::types::{Policy, PushStamp, Tier};
 use queen_types::MonoTime;
 
 /// The rules of one queue at one time.
 #[derive(Clone, Copy)]
-pub(super) struct CursorRules {
+pub(crate) struct CursorRules {
     now: MonoTime,
     pause: Pause,
     /// `None` if nothing is ever abandoned.
@@ -22,7 +22,7 @@ pub(super) struct CursorRules {
 }
 
 impl CursorRules {
-    pub(super) fn new(now: MonoTime, registry: &QueueRegistry, queue: &LocalQueue) -> CursorRules {
+    pub(crate) fn new(now: MonoTime, registry: &QueueRegistry, queue: &LocalQueue) -> CursorRules {
         let pause = registry.last_pause(now);
         let idle_ms = Some(registry.abandoned().idle_ms).filter(|&ms| ms > 0);
         let lossy_ms = match queue.options.policy {
@@ -52,18 +52,18 @@ impl CursorRules {
     }
 
     /// The time from which the cursor is abandoned, unless it is used before.
-    pub(super) fn abandoned_at(self, group: &QueueGroup, cursor: &Cursor) -> MonoTime {
+    pub(crate) fn abandoned_at(self, group: &QueueGroup, cursor: &Cursor) -> MonoTime {
         self.idle_end(self.last_use(group, cursor), self.unused_ms(&group.shared))
     }
 
     /// Whether all cursors of the group are abandoned.
-    pub(super) fn is_abandoned(self, group: &SharedGroup) -> bool {
+    pub(crate) fn is_abandoned(self, group: &SharedGroup) -> bool {
         self.idle_end(group.last_use(self.now), self.unused_ms(group)) <= self.now
     }
 
     /// When `groupExpiresMs` deletes the cursor alone. `unused` deletes whole groups, which covers
     /// those that name no partition.
-    pub(super) fn expires_at(self, group: &QueueGroup, cursor: &Cursor) -> MonoTime {
+    pub(crate) fn expires_at(self, group: &QueueGroup, cursor: &Cursor) -> MonoTime {
         if group.shared.named_partitions() == 0
             || self.expiry.end(group.shared.last_use(self.now).max(self.pause.end)) <= self.now
         {
@@ -73,13 +73,13 @@ impl CursorRules {
     }
 
     /// When a message may be dropped, if its partition has no cursor in use.
-    pub(super) fn old_at(self, pushed: PushStamp) -> MonoTime {
+    pub(crate) fn old_at(self, pushed: PushStamp) -> MonoTime {
         self.idle_end(pushed.time(), self.implicit_ms)
     }
 
     /// Whether a full queue may drop such messages: it is being read, and no group acks. A pause does
     /// not count as reading.
-    pub(super) fn may_drop_old(self, queue: &LocalQueue) -> bool {
+    pub(crate) fn may_drop_old(self, queue: &LocalQueue) -> bool {
         let is_reading = |group: &SharedGroup| {
             group.mode() == PopMode::AutoAck
                 && self

@@ -17,11 +17,11 @@ impl Shard {
     /// If an invariant is violated.
     pub fn check(&self) {
         let mut lingering = LingerTotal::default();
-        for (_, ring) in self.rings.iter() {
+        for (_, ring) in self.store.rings.iter() {
             ring.check();
             lingering.messages += ring.lingering().messages;
             lingering.bytes += ring.lingering().bytes;
-            let queue = &self.queues[ring.queue];
+            let queue = &self.store.queues[ring.queue];
             assert!(ring.cursors.len() <= queue.groups.len());
             assert!(ring.armed.is_some(), "ring has no deadline");
             for cursor in ring.cursors.iter() {
@@ -36,25 +36,25 @@ impl Shard {
                 }
             }
         }
-        assert_eq!(lingering, self.linger.total());
-        if self.settings.shards == 1 {
-            let active = self.rings.iter().map(|(_, ring)| ring.cursors.len());
-            let hibernated = self.hibernated.iter();
+        assert_eq!(lingering, self.store.linger.total());
+        if self.store.settings.shards == 1 {
+            let active = self.store.rings.iter().map(|(_, ring)| ring.cursors.len());
+            let hibernated = self.store.hibernated.iter();
             let hibernated = hibernated.map(|(_, hibernated)| hibernated.cursors as usize);
             let cursors: usize = active.chain(hibernated).sum();
-            assert_eq!(cursors, self.registry.cursors());
+            assert_eq!(cursors, self.store.registry.cursors());
         }
         self.check_queues();
         self.check_deadlines();
     }
 
     fn check_queues(&self) {
-        let single_shard = self.settings.shards == 1;
-        let active = || self.queues.iter().filter(|(_, queue)| !queue.is_dropped);
+        let single_shard = self.store.settings.shards == 1;
+        let active = || self.store.queues.iter().filter(|(_, queue)| !queue.is_dropped);
         for (key, queue) in active() {
-            assert!(self.names.has(&queue.shared, QueueKey::Active(key)));
+            assert!(self.store.names.has(&queue.shared, QueueKey::Active(key)));
             self.check_hibernation(key);
-            let rings = || queue.partitions.rings().map(|ring| &self.rings[ring]);
+            let rings = || queue.partitions.rings().map(|ring| &self.store.rings[ring]);
             assert!(rings().all(|ring| ring.queue == key));
             let indexed = rings().filter(|ring| ring.indexed_expiry < MonoTime::NEVER);
             assert_eq!(indexed.count(), queue.by_expiry.len());
@@ -67,30 +67,30 @@ impl Shard {
                 assert!(!queue.shared.is_dead(), "dead queue is still cached");
             }
         }
-        for (key, hibernated) in self.hibernated.iter() {
+        for (key, hibernated) in self.store.hibernated.iter() {
             let shared = &hibernated.shared;
-            assert!(self.names.has(shared, QueueKey::Hibernated(key)));
+            assert!(self.store.names.has(shared, QueueKey::Hibernated(key)));
             if single_shard {
                 assert_eq!((shared.length(), shared.bytes()), (0, 0));
                 assert_eq!(shared.waiters(), 0);
                 assert!(!shared.is_dead(), "dead queue is still cached");
             }
         }
-        assert_eq!(self.names.len(), active().count() + self.hibernated.len());
+        assert_eq!(self.store.names.len(), active().count() + self.store.hibernated.len());
     }
 
     /// A queue that can hibernate must have a deadline that triggers hibernation on time.
     fn check_hibernation(&self, key: QueueId) {
-        let queue = &self.queues[key];
-        if !self.can_hibernate(key) || queue.shared.is_dead() {
+        let queue = &self.store.queues[key];
+        if !self.store.can_hibernate(key) || queue.shared.is_dead() {
             return;
         }
         let armed = match queue.partitions.only() {
-            Some(ring) => self.rings[ring].armed,
+            Some(ring) => self.store.rings[ring].armed,
             None => queue.armed,
         };
         // Allow for clock skew: other cores also update the queue's last-use time.
-        let latest = self.hibernates_at(key).after_ms(1_000);
+        let latest = self.store.hibernates_at(key).after_ms(1_000);
         assert!(
             armed.is_some_and(|at| at <= latest),
             "hibernation is scheduled for {armed:?}, after {latest:?}"
@@ -99,18 +99,21 @@ impl Shard {
 
     /// Every armed deadline must have an entry in the deadline queue.
     fn check_deadlines(&self) {
-        let mut armed =
-            self.rings.len() + self.blocked.len() + self.evictions.len() + self.unused.timers.len();
-        let queues = self.queues.iter();
+        let mut armed = self.store.rings.len()
+            + self.blocked.len()
+            + self.evictions.len()
+            + self.store.unused_timers.len();
+        let queues = self.store.queues.iter();
         armed += queues.filter(|(_, queue)| queue.armed.is_some()).count();
-        let hibernated = self.hibernated.iter();
-        armed += hibernated.filter(|(_, queue)| self.restores_at(queue) < MonoTime::NEVER).count();
-        for waiter_id in self.waiters.waiter_ids() {
-            self.check_waiter(waiter_id);
-            let waiter = self.waiters.get(waiter_id).expect("waiter is parked");
+        let hibernated = self.store.hibernated.iter();
+        armed +=
+            hibernated.filter(|(_, queue)| self.store.restores_at(queue) < MonoTime::NEVER).count();
+        for waiter_id in self.store.waiters.waiter_ids() {
+            self.store.check_waiter(waiter_id);
+            let waiter = self.store.waiters.get(waiter_id).expect("waiter is parked");
             armed += 1 + usize::from(waiter.wake_at.is_some());
         }
-        let current = self.deadlines.iter().filter(|entry| self.is_current(entry));
+        let current = self.store.deadlines.iter().filter(|entry| self.is_current(entry));
         let current: BTreeSet<&Entry> = current.collect();
         assert_eq!(armed, current.len(), "armed deadline has no entry");
     }

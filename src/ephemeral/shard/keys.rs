@@ -32,17 +32,17 @@ macro_rules! slab_key {
 }
 
 slab_key! {
-    /// A key into `Shard::queues`. A queue may have a different one after hibernation.
+    /// A key into `Store::queues`. A queue may have a different one after hibernation.
     QueueId
 }
 
 slab_key! {
-    /// A key into `Shard::hibernated`.
+    /// A key into `Store::hibernated`.
     HibernatedId
 }
 
 slab_key! {
-    /// A key into `Shard::rings`.
+    /// A key into `Store::rings`.
     RingId
 }
 

@@ -24,18 +24,21 @@ impl Shard {
         let event = &mut Event::new(now, effects);
         let mut attach = || {
             for _ in 0..LOOKUP_ATTEMPTS_MAX {
-                if self.registry.has_moved(tenant.id(), name) {
+                if self.store.registry.has_moved(tenant.id(), name) {
                     return Err(RequestError::OwnerMoved);
                 }
                 let key = self.find_queue(event, tenant.id(), name).unwrap_or_else(|| {
-                    let shared =
-                        self.registry.find_or_placeholder(self.settings.shard, tenant, name);
+                    let shared = self.store.registry.find_or_placeholder(
+                        self.store.settings.shard,
+                        tenant,
+                        name,
+                    );
                     shared.touch(now);
                     self.add_new_queue(event, shared)
                 });
                 // A move since the first check may have missed the queue that was just created.
-                if !self.registry.has_moved(tenant.id(), name)
-                    && let Some(attachment) = Attachment::new(&self.queues[key].shared)
+                if !self.store.registry.has_moved(tenant.id(), name)
+                    && let Some(attachment) = Attachment::new(&self.store.queues[key].shared)
                 {
                     return Ok(attachment);
                 }
@@ -53,7 +56,7 @@ impl Shard {
         drop(attachment);
         let event = &mut Event::new(now, effects);
         if let Some(key) = self.find_local_queue(event, queue.tenant().id(), queue.name())
-            && self.queues[key].shared.is_placeholder()
+            && self.store.queues[key].shared.is_placeholder()
         {
             self.remove_queue(event, key);
         }

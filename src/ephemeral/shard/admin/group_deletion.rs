@@ -24,7 +24,7 @@ impl Shard {
         let Some(queue) = self.find_queue(event, tenant, queue) else {
             return Some(Reply::GroupDeleted { deleted: false });
         };
-        let shared = Arc::clone(&self.queues[queue].shared);
+        let shared = Arc::clone(&self.store.queues[queue].shared);
         let deleted = shared.delete_groups(|known| {
             let matches = &**known.name() == group;
             if matches {
@@ -49,13 +49,13 @@ impl Shard {
         popped: &Popped,
     ) -> Option<QueueId> {
         let queue = self.find_generation(event, &popped.queue_ref())?;
-        let group = &self.queues[queue].groups[popped.group];
+        let group = &self.store.queues[queue].groups[popped.group];
         (!group.is_deleted() && group.shared.serial() == popped.group_serial).then_some(queue)
     }
 
     /// Applies group deletions, the reuse of their ids, and changes of scope.
     pub(crate) fn sync_replaced_groups(&mut self, event: &mut Event<'_>, queue: QueueId) {
-        let local = &mut self.queues[queue];
+        let local = &mut self.store.queues[queue];
         let replacements = local.shared.group_replacements();
         if std::mem::replace(&mut local.group_replacements, replacements) == replacements {
             return;
@@ -64,27 +64,27 @@ impl Shard {
         // Listed only once, because thousands of groups can be deleted at once.
         let mut waiters = None;
         for (id, new) in local.changed_groups() {
-            let old = &self.queues[queue].groups[id];
+            let old = &self.store.queues[queue].groups[id];
             let mut ended = Vec::from_iter(old.waiters.iter().copied());
             if !new.continues(old) && !old.is_deleted() && old.shared.is_in_use() {
-                let waiters = waiters.get_or_insert_with(|| self.waiters_by_group(queue));
+                let waiters = waiters.get_or_insert_with(|| self.store.waiters_by_group(queue));
                 ended = waiters.remove(&id).unwrap_or_default();
             }
             for waiter_id in ended {
                 self.reply_empty(event, waiter_id);
             }
-            self.queues[queue].replace_group(id, new);
+            self.store.queues[queue].replace_group(id, new);
         }
-        if self.queues[queue].version == version {
+        if self.store.queues[queue].version == version {
             return;
         }
-        self.sync_rings(event.now, queue);
-        for id in self.queues[queue].groups.ids() {
-            if self.queues[queue].groups[id].version > version {
-                self.prune_ready_list(queue, id);
+        self.store.sync_rings(event.now, queue);
+        for id in self.store.queues[queue].groups.ids() {
+            if self.store.queues[queue].groups[id].version > version {
+                self.store.prune_ready_list(queue, id);
             }
         }
-        self.mark_window_dirty(queue);
+        self.store.mark_window_dirty(queue);
         self.refresh_rings(event, queue);
     }
 }

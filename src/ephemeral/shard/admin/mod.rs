@@ -37,7 +37,7 @@ impl Shard {
         let name = configure.queue.as_str();
         // A persisted declaration must be applied even if the tenant is now over its queue quota.
         let reservation =
-            configure.stored.then(|| self.registry.reserve_stored_queue(tenant, name));
+            configure.stored.then(|| self.store.registry.reserve_stored_queue(tenant, name));
         let _reservation = reservation.transpose()?;
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             // The catalog has checked the condition of a stored declaration.
@@ -47,8 +47,8 @@ impl Shard {
             } else {
                 self.find_or_create_queue(event, tenant, name)?
             };
-            let shared = Arc::clone(&self.queues[queue].shared);
-            let declared = self.registry.declare(&shared, &configure.options);
+            let shared = Arc::clone(&self.store.queues[queue].shared);
+            let declared = self.store.registry.declare(&shared, &configure.options);
             let Some(effective) = declared else {
                 continue;
             };
@@ -62,7 +62,7 @@ impl Shard {
 
     /// Applies the registry's current options to the local rings, deadlines and open windows.
     pub(crate) fn reload_options(&mut self, event: &mut Event<'_>, queue: QueueId) {
-        let local = &self.queues[queue];
+        let local = &self.store.queues[queue];
         let before = local.options;
         let (version, after) = options_of(&local.shared);
         if let Some(ttl_ms) = before.ttl_ms
@@ -73,17 +73,17 @@ impl Shard {
             let cutoff =
                 MonoTime::from_us(next_tick_us.saturating_sub(ttl_ms * 1_000)).min(event.now);
             let mut steps = limits::EXPIRE_STEP_MAX;
-            for ring in self.rings_to_update_now(queue) {
+            for ring in self.store.rings_to_update_now(queue) {
                 if self.refresh_ring_within(event, ring, &mut steps) == Progress::OutOfSteps {
-                    self.rings[ring].keep_expired(cutoff);
+                    self.store.rings[ring].keep_expired(cutoff);
                 }
             }
-            let local = &mut self.queues[queue];
+            let local = &mut self.store.queues[queue];
             if local.is_sweeping {
                 local.expired_before = local.expired_before.max(cutoff);
             }
         }
-        let local = &mut self.queues[queue];
+        let local = &mut self.store.queues[queue];
         local.config_version = version;
         local.options = after;
         local.version += 1;
@@ -93,12 +93,12 @@ impl Shard {
         if after.ttl_ms != before.ttl_ms {
             self.refresh_rings(event, queue);
         }
-        self.sync_rings(event.now, queue);
-        self.update_unused_timer(event.now, queue);
-        self.publish_oldest(queue);
+        self.store.sync_rings(event.now, queue);
+        self.store.update_unused_timer(event.now, queue);
+        self.store.publish_oldest(queue);
         // Always republish: pops may have parked under intermediate options that this shard never
         // saw.
-        self.republish_ready_bits(queue);
+        self.store.republish_ready_bits(queue);
         if after.window_buffer != before.window_buffer {
             self.reopen_windows(event, queue);
         }
@@ -115,15 +115,15 @@ impl Shard {
         let Some(queue) = self.find_queue(event, tenant, name) else {
             return Some(Reply::Reset { dropped: 0 });
         };
-        let shared = Arc::clone(&self.queues[queue].shared);
+        let shared = Arc::clone(&self.store.queues[queue].shared);
         shared.touch(event.now);
         if shared.is_attached() {
-            event.notify(QueueEvent::Reset(self.queues[queue].queue_ref()));
+            event.notify(QueueEvent::Reset(self.store.queues[queue].queue_ref()));
         }
-        for group in self.queues[queue].wildcard_groups.clone() {
-            self.set_gap(RingSelector { queue, ring: None, group });
+        for group in self.store.queues[queue].wildcard_groups.clone() {
+            self.store.set_gap(RingSelector { queue, ring: None, group });
         }
-        let dropped = self.reset_rings(event.now, queue);
+        let dropped = self.store.reset_rings(event.now, queue);
         let reply = Reply::Reset { dropped };
         self.broadcast_op(event, request_id, &shared, &ShardOp::Reset, reply)
     }
@@ -140,9 +140,9 @@ impl Shard {
         let Some(queue) = self.find_listed_queue(event, tenant, name) else {
             return Some(not_found);
         };
-        let shared = Arc::clone(&self.queues[queue].shared);
+        let shared = Arc::clone(&self.store.queues[queue].shared);
         let declared = shared.configuration().tier == Tier::Declared;
-        let deleted = self.registry.delete(&shared);
+        let deleted = self.store.registry.delete(&shared);
         self.discard_dead_queue(event, queue);
         if !deleted {
             // Another thread collected the queue, or replaced it because it moved.
@@ -155,10 +155,10 @@ impl Shard {
     /// Does a bounded amount of expiry on a queue's rings, and schedules the rest.
     fn refresh_rings(&mut self, event: &mut Event<'_>, queue: QueueId) {
         let mut steps = limits::EXPIRE_STEP_MAX;
-        for ring in self.rings_to_update_now(queue) {
+        for ring in self.store.rings_to_update_now(queue) {
             self.refresh_ring_within(event, ring, &mut steps);
-            self.review_cursors(event.now, ring);
-            self.arm_ring(event.now, ring);
+            self.store.review_cursors(event.now, ring);
+            self.store.arm_ring(event.now, ring);
         }
     }
 
@@ -172,8 +172,9 @@ impl Shard {
         parked: DetachedWaiter,
     ) {
         let DetachedWaiter { waiter_id, waiter, group, partition } = parked;
-        if !self.registry.owns(tenant, name) {
-            let reply = Reply::Popped(Popped { gap: waiter.gaps, ..self.empty_pop(tenant, name) });
+        if !self.store.registry.owns(tenant, name) {
+            let reply =
+                Reply::Popped(Popped { gap: waiter.gaps, ..self.store.empty_pop(tenant, name) });
             event.reply(waiter.request_id, reply);
             return;
         }
@@ -187,9 +188,11 @@ impl Shard {
                         break;
                     }
                 };
-            self.queues[selector.queue].groups[selector.group].shared.raise_mode(group.mode());
+            self.store.queues[selector.queue].groups[selector.group]
+                .shared
+                .raise_mode(group.mode());
             let waiter = Waiter { selector, wake_at: None, ..waiter };
-            if self.park(event.now, waiter_id, waiter).is_ok() {
+            if self.store.park(event.now, waiter_id, waiter).is_ok() {
                 self.wake_reparked(event, selector, waiter_id);
                 return;
             }
@@ -205,8 +208,8 @@ impl Shard {
         selector: RingSelector,
         waiter_id: WaiterId,
     ) {
-        let windowed = self.queues[selector.queue].has_window();
-        let ready_mask = self.ready_remote_shards(selector);
+        let windowed = self.store.queues[selector.queue].has_window();
+        let ready_mask = self.store.ready_remote_shards(selector);
         if !windowed && ready_mask != 0 {
             self.resume_across_shards(event, waiter_id, ready_mask, None);
         } else {
@@ -226,9 +229,9 @@ impl Shard {
         let Some(queue) = self.find_listed_queue(event, tenant, name) else {
             return Err(RequestError::QueueNotFound { queue: name.into() });
         };
-        let charge = self.reserve_depth(request_id.peer(), queue)?;
+        let charge = self.store.reserve_depth(request_id.peer(), queue)?;
         let depth = Depth { charge, ..self.local_depth(event, queue, group_filter) };
-        let shared = Arc::clone(&self.queues[queue].shared);
+        let shared = Arc::clone(&self.store.queues[queue].shared);
         let op = ShardOp::Depth { group: group_filter.map(Arc::from), cancel_at: Arc::default() };
         let reply = Reply::Depth(Box::new(depth));
         Ok(self.broadcast_op(event, request_id, &shared, &op, reply))
@@ -244,15 +247,15 @@ impl Shard {
     ) -> Depth {
         let mut scan = DepthScan::new(group_filter);
         let mut steps = limits::EXPIRE_STEP_MAX;
-        for ring in self.rings_to_update_now(queue) {
+        for ring in self.store.rings_to_update_now(queue) {
             self.refresh_ring_within(event, ring, &mut steps);
-            self.wake_cursors(ring);
+            self.store.wake_cursors(ring);
         }
-        if !self.queues[queue].is_sweeping {
-            for ring in self.queues[queue].partitions.rings() {
-                scan.add(&self.queues[queue], &self.rings[ring]);
+        if !self.store.queues[queue].is_sweeping {
+            for ring in self.store.queues[queue].partitions.rings() {
+                scan.add(&self.store.queues[queue], &self.store.rings[ring]);
             }
         }
-        scan.finish(&self.queues[queue])
+        scan.finish(&self.store.queues[queue])
     }
 }

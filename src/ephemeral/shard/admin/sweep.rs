@@ -1,10 +1,10 @@
 //! Visits all rings (partitions) of a queue in bounded slices, so that other requests can run in
 //! between.
 //!
-//! [`Shard::rings_to_update_now`] starts a sweep, and `Shard::run_due` runs one slice per call.
+//! [`Store::rings_to_update_now`] starts a sweep, and `Shard::run_due` runs one slice per call.
 //!
 //! A reset, a gap, a new TTL, or a new or deleted group takes effect at once, by incrementing
-//! `LocalQueue::version`. [`Shard::sync_ring`] applies it to a ring before that ring is next used,
+//! `LocalQueue::version`. [`Store::sync_ring`] applies it to a ring before that ring is next used,
 //! and a *sweep* visits the remaining ones. Sweeps also measure depth and free deleted queues. A
 //! whole-queue command replies after its sweep. Small queues are updated at once, without a sweep.
 
@@ -20,23 +20,23 @@ use queen_types::limits;
 impl Shard {
     /// Runs one slice of one sweep.
     pub(crate) fn continue_sweep(&mut self, event: &mut Event<'_>) {
-        let Some(generation) = self.sweeps.turns.pop_front() else {
+        let Some(generation) = self.store.sweeps.turns.pop_front() else {
             return;
         };
-        let sweep = self.sweeps.get(generation);
+        let sweep = self.store.sweeps.get(generation);
         let queue = sweep.queue;
         let after = sweep.after.take();
         let Some(mut task) = sweep.current.take().or_else(|| sweep.tasks.pop_front()) else {
-            self.sweeps.by_queue_generation.remove(&generation);
-            self.queues[queue].is_sweeping = false;
-            if self.queues[queue].is_dropped {
-                self.free_queue(queue);
+            self.store.sweeps.by_queue_generation.remove(&generation);
+            self.store.queues[queue].is_sweeping = false;
+            if self.store.queues[queue].is_dropped {
+                self.store.free_queue(queue);
             } else {
-                self.arm_hibernation(event.now, queue);
+                self.store.arm_hibernation(event.now, queue);
             }
             return;
         };
-        self.sweeps.turns.push_back(generation);
+        self.store.sweeps.turns.push_back(generation);
         if let Task::Measure { shard, token, cancel_at, .. } = &task
             && cancel_at.get().is_some_and(|&at| at <= event.now)
         {
@@ -44,7 +44,7 @@ impl Shard {
         }
         match self.run_slice(event, queue, &mut task, after) {
             Some(last) => {
-                let sweep = self.sweeps.get(generation);
+                let sweep = self.store.sweeps.get(generation);
                 sweep.current = Some(task);
                 sweep.after = Some(last);
             }
@@ -62,20 +62,20 @@ impl Shard {
     ) -> Option<Arc<str>> {
         let mut steps = limits::EXPIRE_STEP_MAX;
         while steps > 0 {
-            let local = &self.queues[queue];
+            let local = &self.store.queues[queue];
             let (partition, ring) = local.partitions.next_after(after.as_deref())?;
             let cost = RING_VISIT_STEPS
-                + self.rings[ring].cursors.len().max(local.wildcard_groups.len())
-                + self.rings[ring].slots.capacity() / MESSAGES_PER_STEP;
+                + self.store.rings[ring].cursors.len().max(local.wildcard_groups.len())
+                + self.store.rings[ring].slots.capacity() / MESSAGES_PER_STEP;
             match task {
-                Task::Update(_) if local.is_dropped => self.free_ring(ring),
+                Task::Update(_) if local.is_dropped => self.store.free_ring(ring),
                 Task::Update(_) => self.update_ring(event, ring, &mut steps),
                 Task::Measure { scan, .. } => {
                     self.refresh_ring_within(event, ring, &mut steps);
                     // Serving a waiter may have added a group.
-                    self.sync_ring(ring);
-                    self.wake_cursors(ring);
-                    scan.add(&self.queues[queue], &self.rings[ring]);
+                    self.store.sync_ring(ring);
+                    self.store.wake_cursors(ring);
+                    scan.add(&self.store.queues[queue], &self.store.rings[ring]);
                 }
                 Task::Report { .. } => return None,
             }
@@ -87,21 +87,21 @@ impl Shard {
 
     pub(crate) fn update_ring(&mut self, event: &mut Event<'_>, ring: RingId, steps: &mut usize) {
         self.refresh_ring_within(event, ring, steps);
-        for group in self.rings[ring].cursors.awake_ids() {
+        for group in self.store.rings[ring].cursors.awake_ids() {
             self.wake_waiters(event, ring, group);
         }
-        self.wake_cursors(ring);
-        self.publish_ring_use(event.now, ring);
-        self.arm_ring(event.now, ring);
+        self.store.wake_cursors(ring);
+        self.store.publish_ring_use(event.now, ring);
+        self.store.arm_ring(event.now, ring);
     }
 
     fn finish_task(&mut self, event: &mut Event<'_>, queue: QueueId, task: Task) {
-        let local = &mut self.queues[queue];
+        let local = &mut self.store.queues[queue];
         match task {
             Task::Update(version) => {
                 local.swept_version = version;
-                self.republish_ready_bits(queue);
-                self.publish_oldest(queue);
+                self.store.republish_ready_bits(queue);
+                self.store.publish_oldest(queue);
             }
             Task::Measure { scan, shard, token, .. } => {
                 let result = ShardOpResult::Depth(Box::new(scan.finish(local)));

@@ -71,12 +71,17 @@ impl Shard {
         op: &ShardOp,
         reply: Reply,
     ) -> Option<Reply> {
-        let others = shared.shards() & !(1 << self.settings.shard);
+        let others = shared.shards() & !(1 << self.store.settings.shard);
         self.pending_commands.last_token += 1;
         let token = self.pending_commands.last_token;
-        let is_deferred = self.sweeps.defer(shared.generation(), op, self.settings.shard, token);
+        let is_deferred =
+            self.store.sweeps.defer(shared.generation(), op, self.store.settings.shard, token);
         if others == 0 && !is_deferred {
-            return Some(self.fit_response_budget(shared.tenant().id(), request_id.peer(), reply));
+            return Some(self.store.fit_response_budget(
+                shared.tenant().id(),
+                request_id.peer(),
+                reply,
+            ));
         }
         let queue = shared.queue_ref();
         let pending = PendingCommand {
@@ -104,13 +109,13 @@ impl Shard {
         // The lookup itself applies new options or a deletion.
         let known = self.find_local_queue(event, queue.tenant, &queue.name);
         let same_generation =
-            known.filter(|&key| self.queues[key].shared.generation() == queue.generation);
+            known.filter(|&key| self.store.queues[key].shared.generation() == queue.generation);
         let Some(key) = same_generation else {
             return ShardOpResult::Done;
         };
         match op {
             ShardOp::Configure | ShardOp::Delete => ShardOpResult::Done,
-            ShardOp::Reset => ShardOpResult::Dropped(self.reset_rings(event.now, key)),
+            ShardOp::Reset => ShardOpResult::Dropped(self.store.reset_rings(event.now, key)),
             ShardOp::Depth { group, .. } => {
                 ShardOpResult::Depth(Box::new(self.local_depth(event, key, group.as_deref())))
             }
@@ -125,7 +130,7 @@ impl Shard {
         token: u64,
         result: ShardOpResult,
     ) {
-        if shard == self.settings.shard {
+        if shard == self.store.settings.shard {
             self.on_op_done(event, token, result);
             return;
         }
@@ -157,13 +162,13 @@ impl Shard {
         let total = self.pending_commands.waiting.len();
         let queues = self.pending_commands.waiting.values().map(|pending| &pending.shared);
         let mut own = queues.filter(|queue| queue.tenant().id() == tenant);
-        if self.registry.has_tenancy() {
+        if self.store.registry.has_tenancy() {
             let held = own.count() as u64;
             return held > 0
                 && !fits_fair_share(held, 1, total as u64, PENDING_COMMANDS_MAX as u64);
         }
         total >= PENDING_COMMANDS_MAX
-            && self.registry.peek(tenant, name).is_some_and(|queue| queue.partitions() > 1)
+            && self.store.registry.peek(tenant, name).is_some_and(|queue| queue.partitions() > 1)
             && own.any(|queue| &**queue.name() == name)
     }
 
@@ -187,7 +192,7 @@ impl Shard {
             }
             event.reply(
                 pending.request_id,
-                self.fit_response_budget(
+                self.store.fit_response_budget(
                     pending.shared.tenant().id(),
                     pending.request_id.peer(),
                     pending.reply,

@@ -45,7 +45,7 @@ pub(crate) struct MemoryCheck {
 impl Shard {
     /// Has every shard review the queue's rings, this one at once.
     pub(crate) fn review_everywhere(&mut self, event: &mut Event<'_>, queue: QueueId) {
-        let local = &self.queues[queue];
+        let local = &self.store.queues[queue];
         local.shared.request_reload();
         self.send_refresh(event, &local.queue_ref(), local.shared.shards());
         self.reload_options(event, queue);
@@ -60,13 +60,13 @@ impl Shard {
         shortage: Shortage,
         steps: &mut usize,
     ) -> Progress {
-        self.review_cursors(event.now, key);
-        self.make_cursors_dormant(event.now, key);
+        self.store.review_cursors(event.now, key);
+        self.store.make_cursors_dormant(event.now, key);
         let progress =
-            self.with_ring(key, |ring, changes| ring.skip_abandoned(steps, changes)).value;
-        self.wake_cursors(key);
-        *steps = steps.saturating_sub(self.rings[key].cursors.len());
-        let Some(abandoned) = &mut self.rings[key].abandoned else {
+            self.store.with_ring(key, |ring, changes| ring.skip_abandoned(steps, changes)).value;
+        self.store.wake_cursors(key);
+        *steps = steps.saturating_sub(self.store.rings[key].cursors.len());
+        let Some(abandoned) = &mut self.store.rings[key].abandoned else {
             return progress;
         };
         abandoned.shortage = abandoned.shortage.max(Some(shortage));
@@ -78,29 +78,29 @@ impl Shard {
     }
 
     fn delete_abandoned_cursors(&mut self, event: &mut Event<'_>, key: RingId) {
-        self.review_cursors(event.now, key);
+        self.store.review_cursors(event.now, key);
         let is_deletable = |cursor: &Cursor| cursor.is_abandoned && !cursor.has_stored_deliveries;
         let deleted =
             self.delete_cursors(event, key, |group, it| !group.holds_all() && is_deletable(it));
-        let queue = self.rings[key].queue;
-        self.registry.abandoned().record(
+        let queue = self.store.rings[key].queue;
+        self.store.registry.abandoned().record(
             event.now,
             Removal::Cursors,
             deleted,
-            &self.queues[queue].shared,
+            &self.store.queues[queue].shared,
         );
         // A group that holds all partitions can only go as a whole.
-        if self.rings[key].cursors.iter().any(is_deletable) {
+        if self.store.rings[key].cursors.iter().any(is_deletable) {
             self.delete_abandoned_groups(event, queue);
-            self.sync_ring(key);
+            self.store.sync_ring(key);
         }
     }
 
     /// Deletes the ring's cursors that have been unused for `groupExpiresMs`.
     pub(super) fn expire_cursors(&mut self, event: &mut Event<'_>, key: RingId) {
-        let (now, queue) = (event.now, self.rings[key].queue);
-        if self.options(queue).group_expires_ms.is_some() {
-            let rules = self.cursor_rules(now, queue);
+        let (now, queue) = (event.now, self.store.rings[key].queue);
+        if self.store.options(queue).group_expires_ms.is_some() {
+            let rules = self.store.cursor_rules(now, queue);
             self.delete_cursors(event, key, |group, cursor| rules.expires_at(group, cursor) <= now);
         }
     }
@@ -113,10 +113,10 @@ impl Shard {
         key: RingId,
         select: impl Fn(&QueueGroup, &Cursor) -> bool,
     ) -> u64 {
-        let (now, queue) = (event.now, self.rings[key].queue);
-        let local = &self.queues[queue];
+        let (now, queue) = (event.now, self.store.rings[key].queue);
+        let local = &self.store.queues[queue];
         let (mut deleted, mut has_wildcard) = (0, false);
-        for cursor in self.rings[key].cursors.iter_mut() {
+        for cursor in self.store.rings[key].cursors.iter_mut() {
             let group = &local.groups[cursor.id];
             if !select(group, cursor) {
                 continue;
@@ -134,7 +134,7 @@ impl Shard {
             self.send_refresh(event, &local.queue_ref(), local.shared.shards());
             self.sync_replaced_groups(event, queue);
         }
-        self.apply_queue_changes(key);
+        self.store.apply_queue_changes(key);
         deleted
     }
 
@@ -142,13 +142,13 @@ impl Shard {
     /// that have to skip first follow at the deadlines of their rings.
     #[cold]
     pub(crate) fn make_room_for_cursor(&mut self, event: &mut Event<'_>, queue: QueueId) -> bool {
-        if self.queues[queue].partitions.len() >= limits::PARTITIONS_MAX {
+        if self.store.queues[queue].partitions.len() >= limits::PARTITIONS_MAX {
             // Deleting groups would not admit another partition.
             return false;
         }
         let has_deleted = self.delete_abandoned_groups(event, queue);
-        let rules = self.cursor_rules(event.now, queue);
-        let LocalQueue { shared, groups, .. } = &self.queues[queue];
+        let rules = self.store.cursor_rules(event.now, queue);
+        let LocalQueue { shared, groups, .. } = &self.store.queues[queue];
         if shared.shortage_at(Shortage::Overhead).after_ms(ADMISSION_INTERVAL_MS) <= event.now
             && groups.iter().any(|group| !group.is_deleted() && rules.is_abandoned(&group.shared))
         {
@@ -159,8 +159,8 @@ impl Shard {
     }
 
     fn delete_abandoned_groups(&mut self, event: &mut Event<'_>, queue: QueueId) -> bool {
-        let (now, rules) = (event.now, self.cursor_rules(event.now, queue));
-        let shared = Arc::clone(&self.queues[queue].shared);
+        let (now, rules) = (event.now, self.store.cursor_rules(event.now, queue));
+        let shared = Arc::clone(&self.store.queues[queue].shared);
         let mut cursors = 0;
         let deleted = shared.delete_groups(|group| {
             let is_deletable = rules.is_abandoned(group) && !group.has_stored_deliveries();
@@ -170,7 +170,7 @@ impl Shard {
             is_deletable
         });
         if deleted > 0 {
-            self.registry.abandoned().record(now, Removal::Cursors, cursors, &shared);
+            self.store.registry.abandoned().record(now, Removal::Cursors, cursors, &shared);
             self.send_refresh(event, &shared.queue_ref(), shared.shards());
             self.sync_replaced_groups(event, queue);
         }
@@ -186,8 +186,8 @@ impl Shard {
         tenant: TenantId,
         bytes: u64,
     ) -> bool {
-        let shared = self.tenants.admit(&self.registry, tenant, event.now).ok();
-        let changed = shared.and_then(|it| self.registry.free_memory(event.now, &it, bytes));
+        let shared = self.store.tenants.admit(&self.store.registry, tenant, event.now).ok();
+        let changed = shared.and_then(|it| self.store.registry.free_memory(event.now, &it, bytes));
         self.memory_check = MemoryCheck {
             next_at: event.now.after_ms(CHECK_INTERVAL_MS),
             unfinished: changed.is_some().then_some(tenant),
@@ -202,6 +202,6 @@ impl Shard {
     pub(crate) fn refresh_everywhere(&mut self, event: &mut Event<'_>, queue: &SharedQueue) {
         self.send_refresh(event, &queue.queue_ref(), queue.shards());
         self.find_local_queue(event, queue.tenant().id(), queue.name());
-        self.publish_overhead();
+        self.store.publish_overhead();
     }
 }

@@ -28,7 +28,7 @@ impl Shard {
     pub fn run_due(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
         let event = &mut Event::new(now, effects);
         self.continue_rematch(event);
-        self.continue_move_scan(event.now);
+        self.store.continue_move_scan(event.now);
         self.continue_sweep(event);
         self.continue_reclaiming(event);
         if let Some(tenant) =
@@ -36,15 +36,17 @@ impl Shard {
         {
             self.free_memory(event, tenant, 0);
         }
-        self.publish_due_traffic(now);
-        self.garbage.free(limits::EXPIRE_STEP_MAX);
+        self.store.publish_due_traffic(now);
+        self.store.garbage.free(limits::EXPIRE_STEP_MAX);
         self.run_deadlines_if_due(event);
         self.finish_event(event);
     }
 
     #[inline(always)]
     pub(crate) fn run_deadlines_if_due(&mut self, event: &mut Event<'_>) {
-        if self.is_pause_pending || self.deadlines.first().is_some_and(|(at, _)| at <= event.now) {
+        if self.is_pause_pending
+            || self.store.deadlines.first().is_some_and(|(at, _)| at <= event.now)
+        {
             self.run_deadlines(event);
         }
     }
@@ -64,17 +66,17 @@ impl Shard {
             if !self.drop_stale_deadlines(&mut stale_max) {
                 return;
             }
-            let Some((_, kind)) = self.deadlines.pop_due(event.now) else {
+            let Some((_, kind)) = self.store.deadlines.pop_due(event.now) else {
                 return;
             };
             match kind {
                 DeadlineKind::Wake(serial) => {
-                    if let Some(&(waiter_id, _)) = self.waiters.find_by_serial(serial) {
+                    if let Some(&(waiter_id, _)) = self.store.waiters.find_by_serial(serial) {
                         self.on_wake_deadline(event, waiter_id);
                     }
                 }
                 DeadlineKind::Timeout(serial) => {
-                    if let Some(&(waiter_id, _)) = self.waiters.find_by_serial(serial) {
+                    if let Some(&(waiter_id, _)) = self.store.waiters.find_by_serial(serial) {
                         self.time_out(event, waiter_id);
                     }
                 }
@@ -92,13 +94,13 @@ impl Shard {
                 DeadlineKind::Unused(generation) => self.on_unused_deadline(event, generation),
                 DeadlineKind::Queue(key, _) => self.on_queue_deadline(event, key),
                 DeadlineKind::Hibernated(key, _) => {
-                    self.restore(event.now, key);
+                    self.store.restore(event.now, key);
                 }
                 DeadlineKind::Ring(RingRef { key, .. }) => {
-                    self.rings[key].armed = None;
+                    self.store.rings[key].armed = None;
                     if self.on_ring_deadline(event, key, &mut steps) == Progress::OutOfSteps {
                         self.pause(event.now);
-                        self.set_ring_deadline(key, event.now.after_ms(SLICE_INTERVAL_MS));
+                        self.store.set_ring_deadline(key, event.now.after_ms(SLICE_INTERVAL_MS));
                         return;
                     }
                 }
@@ -124,49 +126,53 @@ impl Shard {
         key: RingId,
         steps: &mut usize,
     ) -> Progress {
-        let queue = self.rings[key].queue;
+        let queue = self.store.rings[key].queue;
         let before = *steps;
         let mut progress = self.refresh_ring_within(event, key, steps);
         self.expiry_steps += (before - *steps) as u64;
-        if progress == Progress::Finished && self.rings[key].lingering().messages > 0 {
-            let linger_ms = self.settings.linger_ms;
+        if progress == Progress::Finished && self.store.rings[key].lingering().messages > 0 {
+            let linger_ms = self.store.settings.linger_ms;
             let is_old = |pushed: MonoTime| pushed.after_ms(linger_ms) <= event.now;
-            progress =
-                self.with_ring(key, |ring, _| ring.slots.free_old_lingering(is_old, steps)).value;
+            progress = self
+                .store
+                .with_ring(key, |ring, _| ring.slots.free_old_lingering(is_old, steps))
+                .value;
         }
-        self.publish_ring_use(event.now, key);
+        self.store.publish_ring_use(event.now, key);
         if let Some(shortage) =
-            self.rings[key].shortage().filter(|_| progress == Progress::Finished)
+            self.store.rings[key].shortage().filter(|_| progress == Progress::Finished)
         {
             progress = self.make_room(event, key, shortage, steps);
         }
-        if !self.rings[key].cursors.has_dormant() {
+        if !self.store.rings[key].cursors.has_dormant() {
             self.expire_cursors(event, key);
         }
         if progress == Progress::OutOfSteps {
             return Progress::OutOfSteps;
         }
-        let ring = &self.rings[key];
+        let ring = &self.store.rings[key];
         let touched = ring.touched;
-        if self.collection_at(self.idle_since(event.now, touched)) <= event.now && ring.is_idle() {
-            if !self.is_kept_when_idle(event.now, key) {
-                self.collect_ring(event.now, key);
+        if self.store.collection_at(self.store.idle_since(event.now, touched)) <= event.now
+            && ring.is_idle()
+        {
+            if !self.store.is_kept_when_idle(event.now, key) {
+                self.store.collect_ring(event.now, key);
                 return Progress::Finished;
             }
             // This starts another idle period, which must not extend the time that messages linger.
-            if !self.rings[key].can_shrink() {
-                self.rings[key].touched = event.now;
+            if !self.store.rings[key].can_shrink() {
+                self.store.rings[key].touched = event.now;
             }
         }
-        if self.shrink_at(touched) <= event.now
-            && self.rings[key].can_shrink()
-            && self.with_ring(key, |ring, _| ring.shrink(steps)).value == Progress::OutOfSteps
+        if self.store.shrink_at(touched) <= event.now
+            && self.store.rings[key].can_shrink()
+            && self.store.with_ring(key, |ring, _| ring.shrink(steps)).value == Progress::OutOfSteps
         {
             return Progress::OutOfSteps;
         }
-        *steps = steps.saturating_sub(self.rings[key].cursors.awake_count());
-        if !self.hibernate(event.now, queue) {
-            self.arm_ring(event.now, key);
+        *steps = steps.saturating_sub(self.store.rings[key].cursors.awake_count());
+        if !self.store.hibernate(event.now, queue) {
+            self.store.arm_ring(event.now, key);
         }
         Progress::Finished
     }
@@ -176,31 +182,31 @@ impl Shard {
     pub(crate) fn is_current(&self, &(at, kind): &Entry) -> bool {
         let armed = match kind {
             DeadlineKind::Ring(RingRef { key, serial }) => {
-                let ring = self.rings.get(key);
+                let ring = self.store.rings.get(key);
                 ring.filter(|ring| ring.serial == serial).and_then(|ring| ring.armed)
             }
             DeadlineKind::Queue(key, generation) => {
-                let queue = self.queues.get(key);
+                let queue = self.store.queues.get(key);
                 queue
                     .filter(|queue| queue.shared.generation() == generation)
                     .and_then(|queue| queue.armed)
             }
             DeadlineKind::Hibernated(key, generation) => {
-                let hibernated = self.hibernated.get(key);
+                let hibernated = self.store.hibernated.get(key);
                 hibernated
                     .filter(|hibernated| hibernated.shared.generation() == generation)
-                    .map(|hibernated| self.restores_at(hibernated))
+                    .map(|hibernated| self.store.restores_at(hibernated))
             }
             DeadlineKind::Wake(serial) => {
-                let waiter = self.waiters.find_by_serial(serial);
+                let waiter = self.store.waiters.find_by_serial(serial);
                 waiter.and_then(|(_, waiter)| waiter.wake_at)
             }
             DeadlineKind::Timeout(serial) => {
-                let waiter = self.waiters.find_by_serial(serial);
+                let waiter = self.store.waiters.find_by_serial(serial);
                 waiter.map(|(_, waiter)| waiter.deadline)
             }
             DeadlineKind::Unused(generation) => {
-                self.unused.timers.get(&generation).map(|timer| timer.armed)
+                self.store.unused_timers.get(&generation).map(|timer| timer.armed)
             }
             DeadlineKind::BlockedPush(token) => self.blocked.retry_at(token),
             DeadlineKind::Eviction(generation) => self.evictions.due_at(generation),
@@ -212,14 +218,14 @@ impl Shard {
     /// `false` if the first entry is still stale.
     #[inline]
     pub(crate) fn drop_stale_deadlines(&mut self, stale_max: &mut usize) -> bool {
-        while let Some(first) = self.deadlines.first()
+        while let Some(first) = self.store.deadlines.first()
             && !self.is_current(&first)
         {
             if *stale_max == 0 {
                 return false;
             }
             *stale_max -= 1;
-            self.deadlines.pop_due(first.0);
+            self.store.deadlines.pop_due(first.0);
         }
         true
     }
@@ -227,19 +233,19 @@ impl Shard {
     /// Continues compaction while stale and duplicate entries are certain to be the majority.
     #[inline]
     pub(crate) fn compact_deadlines(&mut self) {
-        let tables = self.rings.len() + self.queues.len() + self.hibernated.len();
-        let timers = self.blocked.len() + self.evictions.len() + self.unused.timers.len();
-        let max_current = tables + 2 * self.waiters.len() + timers;
-        if self.deadlines.is_mostly_stale(max_current) {
-            let mut deadlines = std::mem::take(&mut self.deadlines);
+        let tables = self.store.rings.len() + self.store.queues.len() + self.store.hibernated.len();
+        let timers = self.blocked.len() + self.evictions.len() + self.store.unused_timers.len();
+        let max_current = tables + 2 * self.store.waiters.len() + timers;
+        if self.store.deadlines.is_mostly_stale(max_current) {
+            let mut deadlines = std::mem::take(&mut self.store.deadlines);
             deadlines.compact(|entry| self.is_current(entry));
-            self.deadlines = deadlines;
+            self.store.deadlines = deadlines;
         }
     }
 
     /// Collects an idle implicit queue, or hibernates a queue that has no local ring.
     fn on_queue_deadline(&mut self, event: &mut Event<'_>, key: QueueId) {
-        let queue = &mut self.queues[key];
+        let queue = &mut self.store.queues[key];
         queue.armed = None;
         if queue.shared.is_dead() {
             // The removal notification is in flight and will clean up.
@@ -248,41 +254,41 @@ impl Shard {
         // Declared queues are never collected.
         queue.collects &= queue.shared.configuration().tier != Tier::Declared;
         let collects = queue.collects;
-        let touched = self.idle_since(event.now, self.queues[key].shared.touched());
-        let is_due = collects && self.collection_at(touched) <= event.now;
+        let touched = self.store.idle_since(event.now, self.store.queues[key].shared.touched());
+        let is_due = collects && self.store.collection_at(touched) <= event.now;
         if is_due && self.remove_queue(event, key) {
             return;
         }
-        let shared = &self.queues[key].shared;
+        let shared = &self.store.queues[key].shared;
         let shortage_at = shared.shortage_at(Shortage::Payload);
         // Examining a listed queue can cause this deadline, which must not list it again at once.
-        let is_examined = self.collection_at(shortage_at) > event.now
-            && shortage_at >= self.collection_at(touched);
+        let is_examined = self.store.collection_at(shortage_at) > event.now
+            && shortage_at >= self.store.collection_at(touched);
         if is_due && !is_examined && shared.length() > 0 {
-            self.registry.abandoned().insert(self.collection_at(touched), shared);
+            self.store.registry.abandoned().insert(self.store.collection_at(touched), shared);
             // With tenancy, only a push makes room.
-            if !self.overhead.has_tenancy {
+            if !self.store.overhead.has_tenancy {
                 self.memory_check.unfinished = Some(shared.tenant().id());
             }
         }
-        if self.queues[key].partitions.len() > 0 || !self.hibernate(event.now, key) {
-            self.arm_queue(if is_due { event.now } else { touched }, key);
+        if self.store.queues[key].partitions.len() > 0 || !self.store.hibernate(event.now, key) {
+            self.store.arm_queue(if is_due { event.now } else { touched }, key);
         }
     }
 
     /// Removes a queue from all shards if it has no messages and no waiters. Returns whether it
     /// did.
     pub(crate) fn remove_queue(&mut self, event: &mut Event<'_>, key: QueueId) -> bool {
-        let local = &self.queues[key];
+        let local = &self.store.queues[key];
         let shared = Arc::clone(&local.shared);
         let queue_ref = local.queue_ref();
-        if !self.registry.collect(&shared) {
+        if !self.store.registry.collect(&shared) {
             return false;
         }
-        if shared.is_attached() && local.home == self.settings.shard {
+        if shared.is_attached() && local.home == self.store.settings.shard {
             event.notify(QueueEvent::Removed(queue_ref.clone()));
         }
-        self.drop_queue(key);
+        self.store.drop_queue(key);
         self.send_refresh(event, &queue_ref, shared.shards());
         true
     }

@@ -97,11 +97,11 @@ impl Test {
     }
 
     fn ring(&self) -> &Ring {
-        self.shard.rings.iter().next().unwrap().1
+        self.shard.store.rings.iter().next().unwrap().1
     }
 
     fn subscribe(&mut self) -> Attachment {
-        let tenant = self.shard.registry.tenant(TenantId::DEFAULT).unwrap();
+        let tenant = self.shard.store.registry.tenant(TenantId::DEFAULT).unwrap();
         let attachment = self.shard.attach(self.now, &tenant, "q", &mut Vec::new()).unwrap();
         attachment.keep();
         attachment.set_forwards_pushes(true);
@@ -120,7 +120,7 @@ fn departed_visitors_add_no_work_to_pushes_evictions_and_expiry() {
             let partition = PartitionName::new("a").ok().filter(|_| number % 2 == 0);
             test.call(Command::Pop(Pop { partition, ..pop(&number.to_string()) }));
         }
-        let queue = test.shard.registry.peek(TenantId::DEFAULT, "q").unwrap();
+        let queue = test.shard.store.registry.peek(TenantId::DEFAULT, "q").unwrap();
         let skipped =
             || queue.groups_since(0)[..20].iter().map(|it| it.losses.skipped()).sum::<u64>();
         let mut visits = 0;

@@ -9,7 +9,6 @@
 //!
 //! This module also applies changed policies, which can set `queueExpiresMs`, to existing queues.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::registry::SharedQueue;
@@ -18,45 +17,35 @@ use crate::shard::Shard;
 use crate::shard::event::{Effect, Event};
 use crate::shard::keys::QueueId;
 use crate::shard::store::deadlines::DeadlineKind;
-use crate::shard::store::unused::UnusedTimer;
 use crate::types::{QueueRef, ShardMessage, Tier};
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
-
-#[derive(Debug, Default)]
-pub(crate) struct Unused {
-    /// By queue generation.
-    pub(crate) timers: BTreeMap<u64, UnusedTimer>,
-    /// Whether declarations are stored in PostgreSQL; see [`Shard::use_catalog`].
-    has_catalog: bool,
-    /// Tenants whose queues are being matched with new policies, and the last name matched.
-    pub(crate) rematches: BTreeMap<TenantId, Option<Arc<str>>>,
-}
 
 impl Shard {
     /// Reports expired declared queues to the registry, so that the catalog deletes their rows.
     pub fn use_catalog(&mut self) {
-        self.unused.has_catalog = true;
+        self.has_catalog = true;
     }
 
     /// Has the home shard start the timer of a new queue, if it needs one.
     pub(crate) fn watch_new_queue(&mut self, event: &mut Event<'_>, queue: QueueId) {
-        let local = &self.queues[queue];
-        if local.home != self.settings.shard && local.options.expires_unused() {
+        let local = &self.store.queues[queue];
+        if local.home != self.store.settings.shard && local.options.expires_unused() {
             let message = ShardMessage::Reload(local.queue_ref());
             event.send(local.home, message);
         }
-        self.update_unused_timer(event.now, queue);
+        self.store.update_unused_timer(event.now, queue);
     }
 
     /// Deletes the groups and the queue if they have been unused for long enough; re-arms the
     /// timer.
     pub(super) fn on_unused_deadline(&mut self, event: &mut Event<'_>, generation: u64) {
-        let timer = self.unused.timers.get_mut(&generation).expect("timer is armed");
+        let timer = self.store.unused_timers.get_mut(&generation).expect("timer is armed");
         let shared = Arc::clone(&timer.shared);
         // Time during which consumers could not reach the queue does not count as idle.
-        let is_here = !shared.is_dead() && self.registry.owns(shared.tenant().id(), shared.name());
+        let is_here =
+            !shared.is_dead() && self.store.registry.owns(shared.tenant().id(), shared.name());
         let last_unreachable =
-            if is_here { self.registry.last_pause(event.now).end } else { event.now };
+            if is_here { self.store.registry.last_pause(event.now).end } else { event.now };
         timer.queue.extend(last_unreachable);
         timer.groups.extend(last_unreachable);
         let mut last_use = shared.renewed();
@@ -75,14 +64,14 @@ impl Shard {
             || shared.has_workers_or_subscribers()
             || shared.is_only_observed();
         let end = timer.queue.end(if is_in_use { event.now } else { last_use });
-        timer.armed = next.min(end).max(event.now.after_ms(self.settings.ttl_tick_ms));
+        timer.armed = next.min(end).max(event.now.after_ms(self.store.settings.ttl_tick_ms));
         if timer.armed == MonoTime::NEVER {
-            self.stop_unused_timer(generation);
+            self.store.stop_unused_timer(generation);
         } else {
-            self.deadlines.insert(timer.armed, DeadlineKind::Unused(generation));
+            self.store.deadlines.insert(timer.armed, DeadlineKind::Unused(generation));
         }
         let queue = shared.queue_ref();
-        self.statistics.groups_expired += expired_groups;
+        self.store.statistics.groups_expired += expired_groups;
         if expired_groups > 0 {
             self.send_refresh(event, &queue, shared.shards());
             self.find_generation(event, &queue);
@@ -90,10 +79,10 @@ impl Shard {
         if end <= event.now {
             // Unlike an explicit deletion, this does not wait for the catalog's commit, during
             // which a consumer could return.
-            self.statistics.queues_expired += 1;
+            self.store.statistics.queues_expired += 1;
             self.delete(event, RequestId::NONE, queue.tenant, &queue.name);
-            if self.unused.has_catalog && shared.configuration().tier == Tier::Declared {
-                self.registry.report_expired(queue);
+            if self.has_catalog && shared.configuration().tier == Tier::Declared {
+                self.store.registry.report_expired(queue);
             }
         }
     }
@@ -101,31 +90,31 @@ impl Shard {
     /// Handles [`ShardMessage::Reload`].
     pub(crate) fn on_reload(&mut self, event: &mut Event<'_>, queue: &QueueRef) {
         if let Some(key) = self.find_generation(event, queue) {
-            self.update_unused_timer(event.now, key);
+            self.store.update_unused_timer(event.now, key);
         }
     }
 
     /// Applies changed policies to a tenant's queues: one page now, and the rest in
     /// [`Shard::run_due`]. With a database the catalog thread does this instead.
     pub fn rematch(&mut self, now: MonoTime, tenant: TenantId, effects: &mut Vec<Effect>) {
-        self.unused.rematches.insert(tenant, None);
+        self.rematches.insert(tenant, None);
         self.run_due(now, effects);
     }
 
     pub(super) fn continue_rematch(&mut self, event: &mut Event<'_>) {
-        let Some((tenant, after)) = self.unused.rematches.pop_first() else {
+        let Some((tenant, after)) = self.rematches.pop_first() else {
             return;
         };
-        let (changed, last) = self.registry.rematch_page(tenant, after.as_deref());
+        let (changed, last) = self.store.registry.rematch_page(tenant, after.as_deref());
         if last.is_some() {
-            self.unused.rematches.insert(tenant, last);
+            self.rematches.insert(tenant, last);
         }
         for (shard, queue) in changed
             .iter()
-            .flat_map(|queue| reloads(queue, self.settings.shards))
+            .flat_map(|queue| reloads(queue, self.store.settings.shards))
             .collect::<Vec<_>>()
         {
-            if shard == self.settings.shard {
+            if shard == self.store.settings.shard {
                 self.on_reload(event, &queue);
             } else {
                 event.send(shard, ShardMessage::Reload(queue));

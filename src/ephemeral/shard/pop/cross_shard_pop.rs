@@ -38,29 +38,29 @@ impl Shard {
         requester: Requester,
     ) -> Option<Reply> {
         // This shard does not learn the result, but a ready shard almost always has messages.
-        self.record_poller(event.now, selector.queue, requester.request_id, take, true);
-        let this_shard = self.settings.shard;
+        self.store.record_poller(event.now, selector.queue, requester.request_id, take, true);
+        let this_shard = self.store.settings.shard;
         let mut shards = ready_mask;
-        let group = &mut self.queues[selector.queue].groups[selector.group];
+        let group = &mut self.store.queues[selector.queue].groups[selector.group];
         if !group.ready.is_empty() {
             shards |= 1 << this_shard;
         }
         let first = next_shard_in(shards, requester.first.unwrap_or(group.next_shard));
         let first = first.expect("a shard is ready");
-        group.next_shard = (first + 1) % self.settings.shards;
+        group.next_shard = (first + 1) % self.store.settings.shards;
         let mut messages = Vec::new();
         if first == this_shard {
             messages = self.take(event, selector, take, None);
             shards &= !(1 << this_shard);
             if take.is_filled_by(messages.len()) {
-                return Some(Reply::Popped(self.popped(selector, take, messages)));
+                return Some(Reply::Popped(self.store.popped(selector, take, messages)));
             }
         }
         let next = next_shard_in(shards, first).expect("another shard is ready");
         if self.is_interrupted(event, selector) {
             shards |= 1 << this_shard;
         }
-        let popped = self.popped(selector, take, messages);
+        let popped = self.store.popped(selector, take, messages);
         self.send_pop(event, next, shards, popped, take, requester);
         None
     }
@@ -93,7 +93,7 @@ impl Shard {
         ready_mask: u64,
         first: Option<u16>,
     ) {
-        let waiter = self.unpark(event.now, waiter_id).expect("waiter is parked");
+        let waiter = self.store.unpark(event.now, waiter_id).expect("waiter is parked");
         let selector = waiter.selector;
         let take = waiter.take_params();
         let requester = Requester { request_id: waiter.request_id, waits: waiter.waits, first };
@@ -115,47 +115,50 @@ impl Shard {
         requester: Requester,
     ) {
         if messages.is_empty() && event.response_size.is_full {
-            let err = self.no_room_error(selector.queue, take.auto_ack);
+            let err = self.store.no_room_error(selector.queue, take.auto_ack);
             event.reply(requester.request_id, Reply::Rejected(err));
             return;
         }
         if messages.len() < take.batch
-            && let Some(next) = next_shard_in(owners, self.settings.shard)
+            && let Some(next) = next_shard_in(owners, self.store.settings.shard)
         {
-            let group = &self.queues[selector.queue].groups[selector.group];
+            let group = &self.store.queues[selector.queue].groups[selector.group];
             group.shared.clear_available(owners);
-            let popped = self.popped(selector, take, messages);
+            let popped = self.store.popped(selector, take, messages);
             self.send_pop(event, next, owners, popped, take, requester);
             return;
         }
-        event.reply(requester.request_id, Reply::Popped(self.popped(selector, take, messages)));
+        event.reply(
+            requester.request_id,
+            Reply::Popped(self.store.popped(selector, take, messages)),
+        );
     }
 
     /// Adds local messages to another shard's pop, then sends it on or replies.
     pub(crate) fn on_cross_shard_pop(&mut self, event: &mut Event<'_>, mut pop: CrossShardPop) {
-        pop.owners &= !(1 << self.settings.shard);
+        pop.owners &= !(1 << self.store.settings.shard);
         let queue_ref = pop.popped.queue_ref();
         let mut windowed = false;
         // The queue, if it had messages for which the pop had no room.
         let mut without_room = None;
         if let Some(queue) = self.find_group_of(event, &pop.popped) {
-            self.queues[queue].shared.touch(event.now);
-            self.mark_window_dirty(queue);
+            self.store.queues[queue].shared.touch(event.now);
+            self.store.mark_window_dirty(queue);
             self.take_local(event, queue, &mut pop);
             without_room = event.response_size.is_full.then_some(queue);
             pop.popped.charge =
-                self.charge_response(queue, pop.request_id.peer(), &pop.popped.messages);
-            windowed = self.queues[queue].has_window();
+                self.store.charge_response(queue, pop.request_id.peer(), &pop.popped.messages);
+            windowed = self.store.queues[queue].has_window();
             let selector = RingSelector { queue, ring: None, group: pop.popped.group };
-            pop.popped.gap |= pop.gaps && self.take_gap(selector);
+            pop.popped.gap |= pop.gaps && self.store.take_gap(selector);
             if self.is_interrupted(event, selector)
                 && pop.popped.messages.is_empty()
                 && pop.batch > 0
             {
                 // The pop ran out of steps. Sending it back here through another shard lets this
                 // one handle other events first.
-                pop.owners |= 1 << self.settings.shard;
-                let shard = (self.settings.shard + 1) % self.settings.shards;
+                pop.owners |= 1 << self.store.settings.shard;
+                let shard = (self.store.settings.shard + 1) % self.store.settings.shards;
                 event.send(shard, ShardMessage::Pop(pop));
                 return;
             }
@@ -165,7 +168,7 @@ impl Shard {
             pop.popped.gap |= pop.gaps;
         }
         let full = without_room.is_some() || pop.popped.messages.len() >= pop.batch.max(1) as usize;
-        if !full && let Some(shard) = next_shard_in(pop.owners, self.settings.shard) {
+        if !full && let Some(shard) = next_shard_in(pop.owners, self.store.settings.shard) {
             let message = ShardMessage::Pop(pop);
             event.send(shard, message);
             return;
@@ -176,7 +179,7 @@ impl Shard {
         }
         let is_empty = pop.popped.is_empty();
         let reply = if is_empty && let Some(queue) = without_room {
-            Reply::Rejected(self.no_room_error(queue, pop.popped.auto_ack))
+            Reply::Rejected(self.store.no_room_error(queue, pop.popped.auto_ack))
         } else if is_empty && pop.waits {
             Reply::Missed
         } else {
@@ -199,17 +202,17 @@ impl Shard {
         let before = messages.len();
         let youngest = Some(WaiterId::YOUNGEST);
         self.take_round_robin(event, queue, take, youngest, messages);
-        self.count_popped(event.now, queue, &messages[before..]);
-        let local = &self.queues[queue];
+        self.store.count_popped(event.now, queue, &messages[before..]);
+        let local = &self.store.queues[queue];
         let more = !local.groups[*group].ready.is_empty();
         if more && !local.has_window() {
-            self.schedule_ready_notification(queue, *group);
+            self.store.schedule_ready_notification(queue, *group);
         }
     }
 
     /// Sends [`ShardMessage::Refresh`] to every other shard in the bitmask.
     pub(crate) fn send_refresh(&self, event: &mut Event<'_>, queue: &QueueRef, shards: u64) {
-        for shard in cores_of(shards & !(1 << self.settings.shard)) {
+        for shard in cores_of(shards & !(1 << self.store.settings.shard)) {
             let message = ShardMessage::Refresh(queue.clone());
             event.send(shard, message);
         }
@@ -217,13 +220,13 @@ impl Shard {
 
     /// Sends the scheduled `Ready` notifications for groups that still have messages or a gap.
     pub(crate) fn send_ready_notifications(&mut self, event: &mut Event<'_>) {
-        for (queue, generation, group) in std::mem::take(&mut self.ready_notifications) {
-            let Some(local) = self.queues.get(queue) else {
+        for (queue, generation, group) in std::mem::take(&mut self.store.ready_notifications) {
+            let Some(local) = self.store.queues.get(queue) else {
                 continue;
             };
             if local.shared.generation() == generation
-                && (self.prune_ready_list(queue, group)
-                    || self.queues[queue].groups[group].shared.losses.has_new_gap())
+                && (self.store.prune_ready_list(queue, group)
+                    || self.store.queues[queue].groups[group].shared.losses.has_new_gap())
             {
                 self.notify_home(queue, group, event.effects);
             }
@@ -232,9 +235,9 @@ impl Shard {
 
     /// Sends `Ready` if the group has waiters and no earlier notification is in flight.
     pub(crate) fn notify_home(&self, queue: QueueId, group: GroupId, effects: &mut Vec<Effect>) {
-        let local = &self.queues[queue];
+        let local = &self.store.queues[queue];
         let shared = &local.groups[group].shared;
-        if shared.has_waiters() && shared.begin_notification(self.settings.shard) {
+        if shared.has_waiters() && shared.begin_notification(self.store.settings.shard) {
             let message = ShardMessage::Ready { queue: local.queue_ref(), group };
             effects.push(Effect::Send { shard: local.home, message });
         }
@@ -252,17 +255,17 @@ impl Shard {
             return;
         };
         // Re-enable notifications before reading the ready bits, so that none is missed.
-        let shared = &self.queues[queue].groups[group].shared;
+        let shared = &self.store.queues[queue].groups[group].shared;
         shared.end_notification(from);
         if shared.losses.has_new_gap() {
-            self.wake_for_gap(RingSelector { queue, ring: None, group });
+            self.store.wake_for_gap(RingSelector { queue, ring: None, group });
         }
-        if self.queues[queue].has_window() {
+        if self.store.queues[queue].has_window() {
             self.wake_on_all_rings(event, queue, group);
             return;
         }
-        let state = &self.queues[queue].groups[group];
-        let ready_mask = state.shared.ready() & !(1 << self.settings.shard);
+        let state = &self.store.queues[queue].groups[group];
+        let ready_mask = state.shared.ready() & !(1 << self.store.settings.shard);
         if let Some(&oldest) = state.waiters.first()
             && ready_mask & (1 << from) != 0
         {

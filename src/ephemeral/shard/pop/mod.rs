@@ -20,7 +20,7 @@ use crate::shard::store::responses::response_bytes;
 use crate::shard::store::waiters::Waiter;
 use crate::shard::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::types::{Delivered, GroupId, Pop, Popped, Reply};
-use queen_types::{BufferCharge, RequestError, RequestId, TenantId, limits};
+use queen_types::{RequestError, RequestId, TenantId, limits};
 
 /// The cost of a ring that has nothing to deliver, in the unit of [`limits::EXPIRE_STEP_MAX`].
 const EMPTY_RING_STEPS: usize = 8;
@@ -46,7 +46,7 @@ impl Shard {
         pop: &Pop<'_>,
     ) -> Result<Option<Reply>, RequestError> {
         if !pop.auto_ack {
-            self.registry.overhead().check_leases()?;
+            self.store.registry.overhead().check_leases()?;
         }
         let partition = pop.partition.as_ref().map(|partition| partition.as_str());
         let queue = pop.queue.as_str();
@@ -70,7 +70,7 @@ impl Shard {
         selector: RingSelector,
         pop: &Pop<'_>,
     ) -> PopAttempt {
-        let LocalQueue { shared, groups, .. } = &self.queues[selector.queue];
+        let LocalQueue { shared, groups, .. } = &self.store.queues[selector.queue];
         shared.touch(event.now);
         let (group, hold) = (&groups[selector.group].shared, Hold::of(selector.ring));
         if group.touched(hold).after_ms(RETURN_AFTER_MS) <= event.now
@@ -78,15 +78,15 @@ impl Shard {
         {
             return PopAttempt::Removed;
         }
-        self.touch_group(event.now, selector);
+        self.store.touch_group(event.now, selector);
         let mode = match pop {
             Pop { transient: true, .. } => PopMode::Transient,
             Pop { auto_ack: true, .. } => PopMode::AutoAck,
             _ => PopMode::Ack,
         };
-        self.queues[selector.queue].groups[selector.group].shared.raise_mode(mode);
+        self.store.queues[selector.queue].groups[selector.group].shared.raise_mode(mode);
         if let Some(ring) = selector.ring {
-            self.rings[ring].had_reader |= !pop.transient;
+            self.store.rings[ring].had_reader |= !pop.transient;
             self.refresh_ring(event, ring);
         } else if pop.gaps {
             self.assume_dormant_losses(event, selector);
@@ -99,12 +99,12 @@ impl Shard {
             peer: request_id.peer(),
         };
         if pop.batch == 0 {
-            return PopAttempt::Done(Reply::Popped(self.popped(selector, take, Vec::new())));
+            return PopAttempt::Done(Reply::Popped(self.store.popped(selector, take, Vec::new())));
         }
         let wait_ms = pop.wait_ms.unwrap_or(0);
-        let windowed = pop.wait_ms.is_some() && self.queues[selector.queue].has_window();
+        let windowed = pop.wait_ms.is_some() && self.store.queues[selector.queue].has_window();
         if !windowed {
-            let ready_mask = self.ready_remote_shards(selector);
+            let ready_mask = self.store.ready_remote_shards(selector);
             if ready_mask != 0 {
                 let requester = Requester { request_id, waits: wait_ms > 0, first: None };
                 let reply =
@@ -113,14 +113,16 @@ impl Shard {
             }
             let messages = self.take(event, selector, take, None);
             if messages.is_empty() && event.response_size.is_full {
-                let err = self.no_room_error(selector.queue, take.auto_ack);
+                let err = self.store.no_room_error(selector.queue, take.auto_ack);
                 return PopAttempt::Done(Reply::Rejected(err));
             }
             let is_over = wait_ms == 0 && !self.is_interrupted(event, selector);
             if is_over || !messages.is_empty() {
                 let has_messages = !messages.is_empty();
-                self.record_poller(event.now, selector.queue, request_id, take, has_messages);
-                return PopAttempt::Done(Reply::Popped(self.popped(selector, take, messages)));
+                self.store.record_poller(event.now, selector.queue, request_id, take, has_messages);
+                return PopAttempt::Done(Reply::Popped(
+                    self.store.popped(selector, take, messages),
+                ));
             }
         }
         self.park_pop(event, request_id, selector, pop, windowed)
@@ -135,8 +137,8 @@ impl Shard {
         windowed: bool,
     ) -> PopAttempt {
         let wait_ms = pop.wait_ms.unwrap_or(0);
-        if self.overhead.has_tenancy && wait_ms > 0 {
-            let overhead = self.queues[selector.queue].shared.tenant().overhead();
+        if self.store.overhead.has_tenancy && wait_ms > 0 {
+            let overhead = self.store.queues[selector.queue].shared.tenant().overhead();
             if let Err(err) = overhead.check_waiting(WAITER_BYTES) {
                 return PopAttempt::Done(Reply::Rejected(err));
             }
@@ -151,8 +153,8 @@ impl Shard {
             deadline: event.now.after_ms(wait_ms),
             wake_at: None,
         };
-        let waiter_id = self.waiters.next_id(pop.since.unwrap_or(event.now));
-        if self.park(event.now, waiter_id, waiter).is_err() {
+        let waiter_id = self.store.waiters.next_id(pop.since.unwrap_or(event.now));
+        if self.store.park(event.now, waiter_id, waiter).is_err() {
             return PopAttempt::Removed;
         }
         self.retry_if_interrupted(event, waiter_id);
@@ -160,7 +162,7 @@ impl Shard {
             self.wake_if_windowed(event, selector);
             return PopAttempt::Deferred;
         }
-        let ready_mask = self.ready_remote_shards(selector);
+        let ready_mask = self.store.ready_remote_shards(selector);
         if ready_mask != 0 {
             // Another shard became ready before it could observe this waiter, so it will not notify
             // us.
@@ -173,7 +175,8 @@ impl Shard {
     /// is so if the event's steps ran out, or a sweep is still adding the pop's group to the rings.
     pub(crate) fn is_interrupted(&self, event: &Event<'_>, selector: RingSelector) -> bool {
         event.pop_steps == 0
-            || (selector.ring.is_none() && self.queues[selector.queue].is_joining(selector.group))
+            || (selector.ring.is_none()
+                && self.store.queues[selector.queue].is_joining(selector.group))
     }
 
     /// Resolves the queue, group and ring of a pop, creating any that are missing.
@@ -198,7 +201,7 @@ impl Shard {
         if selector.is_err() && existing.is_none() {
             self.remove_queue(event, queue);
         }
-        selector.map_err(|err| self.name_holder(tenant, name, err))
+        selector.map_err(|err| self.store.name_holder(tenant, name, err))
     }
 
     fn resolve_in_queue(
@@ -208,10 +211,10 @@ impl Shard {
         group: &str,
         partition: Option<&str>,
     ) -> Result<RingSelector, RequestError> {
-        let known = partition.and_then(|partition| self.find_ring(queue, partition));
-        let local = &self.queues[queue];
+        let known = partition.and_then(|partition| self.store.find_ring(queue, partition));
+        let local = &self.store.queues[queue];
         let has_hold = |&group: &GroupId| match known {
-            Some(ring) => self.rings[ring].cursors.find(group).is_some_and(Cursor::is_named),
+            Some(ring) => self.store.rings[ring].cursors.find(group).is_some_and(Cursor::is_named),
             None => partition.is_none() && local.groups[group].holds_all(),
         };
         if let Some(group) = local.group(group).filter(has_hold) {
@@ -219,23 +222,24 @@ impl Shard {
         }
 
         if partition.is_some() && known.is_none() {
-            self.check_partition_fits(queue)?;
+            self.store.check_partition_fits(queue)?;
         }
         let group = self.add_hold(event, queue, group, Hold::of(partition))?;
-        let create =
-            |partition| known.unwrap_or_else(|| self.create_ring(event.now, queue, partition));
+        let create = |partition| {
+            known.unwrap_or_else(|| self.store.create_ring(event.now, queue, partition))
+        };
         let ring = partition.map(create);
         if let Some(ring) = ring {
-            let added = self.with_ring(ring, |ring, _| {
+            let added = self.store.with_ring(ring, |ring, _| {
                 let before = ring.cursors.len();
                 ring.add_cursor(group);
                 ring.cursors[group].named_at = event.now;
                 ring.cursors[group].has_gap |= ring.cursors.len() > before;
                 ring.cursors.len() - before
             });
-            self.registry.update_cursors(0, added.value);
-            self.review_cursors(event.now, ring);
-            self.arm_ring(event.now, ring);
+            self.store.registry.update_cursors(0, added.value);
+            self.store.review_cursors(event.now, ring);
+            self.store.arm_ring(event.now, ring);
         }
         Ok(RingSelector { queue, ring, group })
     }
@@ -249,13 +253,13 @@ impl Shard {
         name: &str,
         hold: Hold,
     ) -> Result<GroupId, RequestError> {
-        let local = &self.queues[queue];
+        let local = &self.store.queues[queue];
         if !local.group(name).is_some_and(|group| local.groups[group].holds_all()) {
             let cursors = if hold == Hold::All { local.shared.partitions() } else { 1 };
-            self.check_cursors_fit(local, cursors as usize)?;
+            self.store.check_cursors_fit(local, cursors as usize)?;
             // The first group is always admitted, so that a full broker can be drained.
             if local.groups.iter().any(|group| !group.is_deleted() && &**group.name() != name) {
-                self.check_cursor_limit(local, cursors)?;
+                self.store.check_cursor_limit(local, cursors)?;
                 local.shared.tenant().overhead().check_storage(cursors as i64 * CURSOR_BYTES)?;
             }
         }
@@ -269,11 +273,11 @@ impl Shard {
         let starts_expiry = local.options.group_expires_ms.is_some()
             && (shared.scope(), shared.named_partitions()) == (GroupScope::All, 1);
         self.sync_replaced_groups(event, queue);
-        self.sync_queue_groups(queue);
+        self.store.sync_queue_groups(queue);
         if starts_expiry {
             self.review_everywhere(event, queue);
         }
-        let group = &self.queues[queue].groups[id];
+        let group = &self.store.queues[queue].groups[id];
         let has_hold = if hold == Hold::All { group.holds_all() } else { !group.is_deleted() };
         (has_hold && Arc::ptr_eq(&group.shared, &shared)).then_some(id).ok_or(
             RequestError::Overloaded {
@@ -296,14 +300,14 @@ impl Shard {
         match selector.ring {
             Some(ring) => {
                 self.take_from_ring(event, ring, take, &mut delivered);
-                if self.settings.shards > 1 {
+                if self.store.settings.shards > 1 {
                     // Clear a stale ready bit now, or it would cost a wildcard pop an extra hop.
-                    self.prune_ready_list(selector.queue, selector.group);
+                    self.store.prune_ready_list(selector.queue, selector.group);
                 }
             }
             None => self.take_round_robin(event, selector.queue, take, waiter, &mut delivered),
         }
-        self.count_popped(event.now, selector.queue, &delivered);
+        self.store.count_popped(event.now, selector.queue, &delivered);
         delivered
     }
 
@@ -314,17 +318,17 @@ impl Shard {
         take: TakeParams,
         delivered: &mut Vec<Delivered>,
     ) {
-        let ring_options = self.ring_options(self.rings[ring].queue);
+        let ring_options = self.store.ring_options(self.store.rings[ring].queue);
         let mut left = TakeLimits { steps: event.pop_steps, size: event.response_size };
         loop {
-            let outcome = self.with_ring(ring, |ring, changes| {
+            let outcome = self.store.with_ring(ring, |ring, changes| {
                 ring.touched = event.now;
                 ring.take(event.now, ring_options, take, &mut left, delivered, changes)
             });
             let Some(lingering) = outcome.value else {
                 break;
             };
-            if self.revive(ring, lingering) {
+            if self.store.revive(ring, lingering) {
                 continue;
             }
             if !delivered.is_empty() {
@@ -332,17 +336,17 @@ impl Shard {
                 left.size.is_full = true;
                 break;
             }
-            self.with_ring(ring, |ring, _| ring.skip_lingering(take.group, lingering));
+            self.store.with_ring(ring, |ring, _| ring.skip_lingering(take.group, lingering));
         }
         if !delivered.is_empty() {
-            let ring = &mut self.rings[ring];
-            self.queues[ring.queue].groups[take.group]
+            let ring = &mut self.store.rings[ring];
+            self.store.queues[ring.queue].groups[take.group]
                 .set_has_stored_deliveries(&mut ring.cursors[take.group], true);
         }
         event.pop_steps = left.steps;
         event.response_size = left.size;
-        self.publish_use(event.now, ring, take.group);
-        self.arm_ring(event.now, ring);
+        self.store.publish_use(event.now, ring, take.group);
+        self.store.arm_ring(event.now, ring);
     }
 
     /// Fills the batch from the ready rings in order. A ring with messages left moves to the back
@@ -356,7 +360,7 @@ impl Shard {
         delivered: &mut Vec<Delivered>,
     ) {
         let group = take.group;
-        let visits = self.queues[queue].groups[group].ready.len();
+        let visits = self.store.queues[queue].groups[group].ready.len();
         for _ in 0..visits {
             if take.is_filled_by(delivered.len())
                 || event.pop_steps == 0
@@ -364,43 +368,26 @@ impl Shard {
             {
                 break;
             }
-            let state = &mut self.queues[queue].groups[group];
+            let state = &mut self.store.queues[queue].groups[group];
             let entry = state.ready.pop_front().expect("a visit per entry");
-            let Some(ring) = self.resolve_ring(entry) else {
-                let state = &mut self.queues[queue].groups[group];
+            let Some(ring) = self.store.resolve_ring(entry) else {
+                let state = &mut self.store.queues[queue].groups[group];
                 state.stale = state.stale.saturating_sub(1);
                 continue;
             };
-            if !self.has_older_waiter(ring, take.group, waiter) {
+            if !self.store.has_older_waiter(ring, take.group, waiter) {
                 let before = delivered.len();
                 self.take_from_ring(event, ring, take, delivered);
                 if delivered.len() == before {
                     event.spend_pop_steps(EMPTY_RING_STEPS);
                 }
             }
-            self.rings[ring].cursors[group].ready = false;
-            self.mark_ready(ring, take.group);
+            self.store.rings[ring].cursors[group].ready = false;
+            self.store.mark_ready(ring, take.group);
         }
-        let state = &self.queues[queue].groups[group];
+        let state = &self.store.queues[queue].groups[group];
         if state.ready.is_empty() {
-            self.clear_ready_bit(queue, take.group);
-        }
-    }
-
-    /// Builds an empty pop reply. The queue does not need to exist.
-    pub fn empty_pop(&self, tenant: TenantId, queue: &str) -> Popped {
-        Popped {
-            queue: Arc::from(queue),
-            tenant,
-            generation: 0,
-            group: GroupId::default(),
-            group_serial: 0,
-            incarnation: self.settings.incarnation,
-            auto_ack: false,
-            gap: false,
-            gap_partition: None,
-            messages: Vec::new(),
-            charge: BufferCharge::NONE,
+            self.store.clear_ready_bit(queue, take.group);
         }
     }
 
@@ -417,8 +404,9 @@ impl Shard {
         ring: RingId,
         steps: &mut usize,
     ) -> Progress {
-        let ring_options = self.ring_options(self.rings[ring].queue);
+        let ring_options = self.store.ring_options(self.store.rings[ring].queue);
         let outcome = self
+            .store
             .with_ring(ring, |ring, changes| ring.refresh(event.now, ring_options, steps, changes));
         for group in outcome.redelivered {
             self.wake_waiters(event, ring, group);
@@ -428,7 +416,7 @@ impl Shard {
 
     /// Gives a wildcard pop a gap if its group has dormant cursors, and has all shards wake them.
     fn assume_dormant_losses(&mut self, event: &mut Event<'_>, selector: RingSelector) {
-        let losses = &self.queues[selector.queue].groups[selector.group].shared.losses;
+        let losses = &self.store.queues[selector.queue].groups[selector.group].shared.losses;
         if losses.take_incomplete() {
             losses.set_gap();
             self.review_everywhere(event, selector.queue);
@@ -445,7 +433,10 @@ impl Shard {
     ) {
         let taken_bytes = response_bytes(taken);
         event.response_size = ResponseSize::new(
-            self.response_budget(queue).allowed_bytes_for(take.peer).saturating_sub(taken_bytes),
+            self.store
+                .response_budget(queue)
+                .allowed_bytes_for(take.peer)
+                .saturating_sub(taken_bytes),
         );
     }
 
@@ -453,8 +444,13 @@ impl Shard {
     /// enough, because one push can fill the parked pops of thousands of groups.
     #[inline]
     fn limit_leases(&self, event: &mut Event<'_>, queue: QueueId, take: TakeParams) {
-        if !take.auto_ack && self.check_leases(queue).is_err() {
+        if !take.auto_ack && self.store.check_leases(queue).is_err() {
             event.response_size = ResponseSize::new(0);
         }
+    }
+
+    /// Builds an empty pop reply. The queue does not need to exist.
+    pub fn empty_pop(&self, tenant: TenantId, queue: &str) -> Popped {
+        self.store.empty_pop(tenant, queue)
     }
 }

@@ -23,23 +23,24 @@ impl Shard {
     ) -> Result<Reply, RequestError> {
         let queue = self.find_queue(event, tenant, ack.queue.as_str());
         if let Some(queue) = queue {
-            self.queues[queue].shared.touch(event.now);
-            self.traffic_mut(event.now, queue)
+            self.store.queues[queue].shared.touch(event.now);
+            self.store
+                .traffic_mut(event.now, queue)
                 .pollers
                 .end_work(event.now, request_id.connection_key());
         }
-        let group = queue.and_then(|queue| self.queues[queue].group(ack.group.as_str()));
+        let group = queue.and_then(|queue| self.store.queues[queue].group(ack.group.as_str()));
         let generation = queue.map_or_else(
-            || self.registry.next_generation(),
-            |queue| self.queues[queue].shared.generation(),
+            || self.store.registry.next_generation(),
+            |queue| self.store.queues[queue].shared.generation(),
         );
-        let incarnation = self.settings.incarnation.for_generation(generation);
+        let incarnation = self.store.settings.incarnation.for_generation(generation);
         let mut outcomes = Vec::with_capacity(ack.acks.len());
         while let items @ [item, ..] = &ack.acks[outcomes.len()..] {
             match (MessageId::parse(&item.id), queue.zip(group)) {
                 (Some(id), _) if id.incarnation != incarnation => outcomes.push(AckOutcome::Stale),
                 (Some(id), Some((queue, group)))
-                    if let Some(ring) = self.find_ring_of(queue, id.partition, group) =>
+                    if let Some(ring) = self.store.find_ring_of(queue, id.partition, group) =>
                 {
                     let prefix = IdPrefix::of(&item.id);
                     let run = items.iter().map_while(|it| {
@@ -51,13 +52,13 @@ impl Shard {
             }
         }
         for (item, &outcome) in ack.acks.iter().zip(&outcomes) {
-            self.statistics.acked +=
+            self.store.statistics.acked +=
                 u64::from(outcome == AckOutcome::Acked && item.status == AckStatus::Completed);
         }
         if let Some(queue) = queue
             && outcomes.iter().any(|it| matches!(it, AckOutcome::Acked | AckOutcome::Redelivered))
         {
-            self.queues[queue].shared.record_ack();
+            self.store.queues[queue].shared.record_ack();
         }
         Ok(Reply::Acked(outcomes))
     }
@@ -73,8 +74,8 @@ impl Shard {
         leases: impl IntoIterator<Item = (u64, AckStatus, Option<u32>)>,
         mut on_outcome: impl FnMut(AckOutcome),
     ) {
-        let (now, options) = (event.now, self.ring_options(self.rings[ring].queue));
-        let RingOutcome { redelivered, .. } = self.with_ring(ring, |ring, changes| {
+        let (now, options) = (event.now, self.store.ring_options(self.store.rings[ring].queue));
+        let RingOutcome { redelivered, .. } = self.store.with_ring(ring, |ring, changes| {
             ring.touched = now;
             for (sequence, status, attempts) in leases {
                 if let Some(attempts) = attempts
@@ -95,11 +96,11 @@ impl Shard {
                 }
             }
         });
-        self.publish_use(now, ring, group);
+        self.store.publish_use(now, ring, group);
         for group in redelivered {
             self.wake_waiters(event, ring, group);
         }
-        self.arm_shrinking(now, ring);
+        self.store.arm_shrinking(now, ring);
     }
 
     /// Requeues the messages of an undelivered pop reply and offers them to waiters.
@@ -118,30 +119,32 @@ impl Shard {
         };
         let selector = RingSelector { queue, ring: None, group: popped.group };
         if popped.gap {
-            let ring =
-                popped.gap_partition.and_then(|it| self.find_ring_of(queue, &it, popped.group));
-            self.set_gap(RingSelector { ring, ..selector });
+            let ring = popped
+                .gap_partition
+                .and_then(|it| self.store.find_ring_of(queue, &it, popped.group));
+            self.store.set_gap(RingSelector { ring, ..selector });
         }
         for message in popped.messages {
-            let Some(ring) = self.find_ring_of(queue, &message.partition, popped.group) else {
+            let Some(ring) = self.store.find_ring_of(queue, &message.partition, popped.group)
+            else {
                 // The ring or the cursor has been removed because it was unused.
-                self.set_gap(selector);
+                self.store.set_gap(selector);
                 continue;
             };
             let redelivered = if popped.auto_ack {
-                self.requeue_auto_acked(event.now, ring, popped.group, message)
+                self.store.requeue_auto_acked(event.now, ring, popped.group, message)
             } else {
                 let requeue = |ring: &mut Ring, changes: &mut _| {
                     ring.requeue_leased(popped.group, &message, changes);
                 };
-                self.with_ring(ring, requeue).redelivered
+                self.store.with_ring(ring, requeue).redelivered
             };
             for group in redelivered {
                 self.wake_waiters(event, ring, group);
             }
-            self.publish_use(event.now, ring, popped.group);
-            self.publish_oldest(queue);
-            self.arm_ring(event.now, ring);
+            self.store.publish_use(event.now, ring, popped.group);
+            self.store.publish_oldest(queue);
+            self.store.arm_ring(event.now, ring);
         }
     }
 }

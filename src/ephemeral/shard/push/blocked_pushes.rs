@@ -135,8 +135,9 @@ impl Shard {
         push: &mut Push<'_>,
     ) -> Result<(), RequestError> {
         let needed = CapacityRequest::new(push, token);
-        let charge = self.charge_waiting(tenant, memory_bytes(&needed))?;
-        let share_bytes = 2 * self.registry.config().broker_bytes / u64::from(self.settings.shards);
+        let charge = self.store.charge_waiting(tenant, memory_bytes(&needed))?;
+        let share_bytes =
+            2 * self.store.registry.config().broker_bytes / u64::from(self.store.settings.shards);
         let blocked = self.blocked.queues.get_mut(&token).expect("a request is waiting");
         if self.blocked.bytes as u64 >= share_bytes.max(SHARD_BYTES_MIN)
             || (!blocked.is_postponed && blocked.pushes.len() >= limits::BLOCKED_PUSHES_MAX)
@@ -151,7 +152,7 @@ impl Shard {
     /// Stores the blocked pushes and arms their retry deadline.
     fn schedule_retry(&mut self, retry_at: MonoTime, token: u64, mut blocked: BlockedQueue) {
         blocked.retry_at = retry_at;
-        self.deadlines.insert(blocked.retry_at, DeadlineKind::BlockedPush(token));
+        self.store.deadlines.insert(blocked.retry_at, DeadlineKind::BlockedPush(token));
         let name = QueueName(blocked.tenant, Arc::clone(&blocked.name));
         self.blocked.by_name.insert(name, token);
         self.blocked.queues.insert(token, blocked);
@@ -193,7 +194,13 @@ impl Shard {
                 Ok(PushOutcome::AwaitsEviction) => continue,
                 Err(err) => {
                     let messages = first.needed.total.messages;
-                    self.count_rejected(event.now, blocked.tenant, &blocked.name, messages, &err);
+                    self.store.count_rejected(
+                        event.now,
+                        blocked.tenant,
+                        &blocked.name,
+                        messages,
+                        &err,
+                    );
                     Reply::Rejected(err)
                 }
                 Ok(PushOutcome::Blocked) => {

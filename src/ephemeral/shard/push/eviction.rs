@@ -81,9 +81,9 @@ impl Shard {
         queue: QueueId,
         push: StoredPush,
     ) {
-        let local = &self.queues[queue];
+        let local = &self.store.queues[queue];
         let overdraft = local.shared.overdraft_or_init(|| local.queue_ref());
-        self.evictions.watch(&mut self.deadlines, event.now, overdraft);
+        self.evictions.watch(&mut self.store.deadlines, event.now, overdraft);
         let limits = Amount { messages: local.options.max_length, bytes: local.options.max_bytes };
         if overdraft.add(event.now, push, limits) {
             let turn = EvictionTurn { overdraft: Arc::clone(overdraft), searched: 0 };
@@ -94,26 +94,28 @@ impl Shard {
     pub(crate) fn take_eviction_turn(&mut self, event: &mut Event<'_>, mut turn: EvictionTurn) {
         let now = event.now;
         let queue = self.find_generation(event, &turn.overdraft.queue);
-        let Some(queue) = queue.filter(|&it| self.options(it).policy == Policy::DropOldest) else {
+        let Some(queue) = queue.filter(|&it| self.store.options(it).policy == Policy::DropOldest)
+        else {
             turn.overdraft.end_turn(now, Amount::default, |push| reply(event, push));
             return;
         };
         let mut steps = self.push_steps.removals_left(now);
         let next_shard = self.remove_excess(event, queue, &mut turn, &mut steps);
         self.push_steps.extra_removals = EXTRA_REMOVAL_STEPS - steps;
-        self.publish_oldest(queue);
-        let excess = || self.queues[queue].shared.excess(self.options(queue), Amount::default());
+        self.store.publish_oldest(queue);
+        let excess =
+            || self.store.queues[queue].shared.excess(self.store.options(queue), Amount::default());
         if !turn.overdraft.end_turn(now, excess, |push| reply(event, push)) {
             return;
         }
         if let Some(shard) = next_shard.or_else(|| self.shard_with_older(queue)) {
-            self.evictions.watch(&mut self.deadlines, now, &turn.overdraft);
+            self.evictions.watch(&mut self.store.deadlines, now, &turn.overdraft);
             event.send(shard, ShardMessage::Evict(turn));
         } else {
             // With nothing to evict, a sweep or another shard's push has yet to finish.
-            let can_evict = self.queues[queue].oldest().is_some();
+            let can_evict = self.store.queues[queue].oldest().is_some();
             let at = if can_evict { now.next_us() } else { now.after_ms(SLICE_INTERVAL_MS) };
-            self.evictions.set(&mut self.deadlines, at, TimerAction::Continue(turn));
+            self.evictions.set(&mut self.store.deadlines, at, TimerAction::Continue(turn));
         }
     }
 
@@ -126,17 +128,17 @@ impl Shard {
         EvictionTurn { overdraft, searched }: &mut EvictionTurn,
         steps: &mut usize,
     ) -> Option<u16> {
-        let shard = self.settings.shard;
+        let shard = self.store.settings.shard;
         self.expire_until_fits(event, queue, Amount::default(), steps);
         if *steps > 0 {
             *searched |= 1 << shard;
         }
-        let remote = self.queues[queue].shared.expired_elsewhere(shard, event.now);
+        let remote = self.store.queues[queue].shared.expired_elsewhere(shard, event.now);
         if remote.is_some_and(|remote| *searched & (1 << remote) == 0) {
             return remote;
         }
         let superseded_before = overdraft.status().superseded_before;
-        while !self.fits_queue(queue, Amount::default())
+        while !self.store.fits_queue(queue, Amount::default())
             && self.evict_local(event.now, queue, Amount::default(), superseded_before, steps)
         {
             *searched = 0;
@@ -149,7 +151,11 @@ impl Shard {
             TimerAction::Continue(turn) => self.take_eviction_turn(event, turn),
             TimerAction::Watch(overdraft) => {
                 if let Some(at) = overdraft.check_progress(event.now, |push| reply(event, push)) {
-                    self.evictions.set(&mut self.deadlines, at, TimerAction::Watch(overdraft));
+                    self.evictions.set(
+                        &mut self.store.deadlines,
+                        at,
+                        TimerAction::Watch(overdraft),
+                    );
                 }
             }
         }
@@ -165,12 +171,12 @@ impl Shard {
         superseded_before: MonoTime,
         steps: &mut usize,
     ) -> bool {
-        let local = &self.queues[queue];
+        let local = &self.store.queues[queue];
         let Some((pushed_at, ring)) = local.oldest() else {
             return false;
         };
         let next_here = local.by_age.second_key();
-        let elsewhere = local.shared.oldest_elsewhere(self.settings.shard).map(|(_, at)| at);
+        let elsewhere = local.shared.oldest_elsewhere(self.store.settings.shard).map(|(_, at)| at);
         let is_next = |at: PushStamp| {
             at <= next_here
                 && (at.time() < superseded_before || elsewhere.is_none_or(|other| at <= other))
@@ -180,7 +186,7 @@ impl Shard {
         }
         let excess = local.shared.excess(&local.options, needed);
         // One operation writes the counters that all cores share only once.
-        let RingOutcome { value: live, .. } = self.with_ring(ring, |ring, changes| {
+        let RingOutcome { value: live, .. } = self.store.with_ring(ring, |ring, changes| {
             loop {
                 *steps = steps.saturating_sub(ring.removal_steps());
                 ring.evict_oldest(changes);
@@ -192,15 +198,15 @@ impl Shard {
             }
         });
         if live == 0 {
-            self.arm_shrinking(now, ring);
+            self.store.arm_shrinking(now, ring);
         }
         true
     }
 
     /// Returns the shard with the oldest message, if that is known to be another one.
     fn shard_with_older(&self, queue: QueueId) -> Option<u16> {
-        let local = &self.queues[queue];
-        let (shard, pushed_at) = local.shared.oldest_elsewhere(self.settings.shard)?;
+        let local = &self.store.queues[queue];
+        let (shard, pushed_at) = local.shared.oldest_elsewhere(self.store.settings.shard)?;
         let is_older = local.oldest().is_none_or(|(oldest, _)| pushed_at < oldest);
         // A sweep may yet find older messages here, or free those that a reset has dropped.
         (is_older && local.is_indexed_by_age()).then_some(shard)

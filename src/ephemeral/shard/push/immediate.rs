@@ -24,15 +24,15 @@ impl Shard {
     /// The part of a push that [`Self::finish_arrival`] will expire, unless a pop consumes it first.
     #[inline]
     pub(super) fn due_on_arrival(&self, now: MonoTime, queue: QueueId, push: &Push<'_>) -> Amount {
-        let queue_ttl_ms = self.options(queue).ttl_ms;
+        let queue_ttl_ms = self.store.options(queue).ttl_ms;
         let mut due = Amount::default();
         if push.ttls_ms.is_empty() && queue_ttl_ms.is_none_or(|ms| ms >= DEADLINE_RESOLUTION_MS) {
             return due;
         }
-        let pushed = self.last_push.next(now).time();
+        let pushed = self.store.last_push.next(now).time();
         for (index, payload) in push.payloads.iter().enumerate() {
             let ttl_ms =
-                push.ttls_ms.get(index).and_then(|&ms| self.registry.config().clamp_ttl(ms));
+                push.ttls_ms.get(index).and_then(|&ms| self.store.registry.config().clamp_ttl(ms));
             if MessageTtl::new(pushed, ttl_ms).deadline(pushed, queue_ttl_ms) <= pushed {
                 due.messages += 1;
                 due.bytes += payload.len() as u64;
@@ -41,7 +41,7 @@ impl Shard {
         due
     }
 
-    /// Completes a push of `count` messages to the ring in [`Shard::arriving`], whose local waiters
+    /// Completes a push of `count` messages to the ring in [`Store::arriving`], whose local waiters
     /// have been served. Offers the messages to the home shard, expires those that are due, and
     /// returns the number that expired undelivered.
     pub(super) fn finish_arrival(
@@ -50,11 +50,11 @@ impl Shard {
         ring: RingId,
         count: u64,
     ) -> u32 {
-        let queue = self.rings[ring].queue;
-        let home = self.queues[queue].home;
-        for group in self.rings[ring].cursors.awake_ids() {
-            let shared = &self.queues[queue].groups[group].shared;
-            if home == self.settings.shard || !shared.has_waiters() {
+        let queue = self.store.rings[ring].queue;
+        let home = self.store.queues[queue].home;
+        for group in self.store.rings[ring].cursors.awake_ids() {
+            let shared = &self.store.queues[queue].groups[group].shared;
+            if home == self.store.settings.shard || !shared.has_waiters() {
                 continue;
             }
             let take = TakeParams {
@@ -69,15 +69,16 @@ impl Shard {
             self.take_from_ring(event, ring, take, &mut messages);
             if !messages.is_empty() {
                 let selector = RingSelector { queue, ring: None, group };
-                let message = ShardMessage::Offer(self.popped(selector, take, messages));
+                let message = ShardMessage::Offer(self.store.popped(selector, take, messages));
                 event.send(home, message);
             }
         }
-        self.arriving = None;
-        let options = self.ring_options(queue);
-        let outcome =
-            self.with_ring(ring, |ring, changes| ring.expire_arrivals(count, options, changes));
-        debug_assert_eq!(self.changes.unreserved, Amount::default());
+        self.store.arriving = None;
+        let options = self.store.ring_options(queue);
+        let outcome = self
+            .store
+            .with_ring(ring, |ring, changes| ring.expire_arrivals(count, options, changes));
+        debug_assert_eq!(self.store.changes.unreserved, Amount::default());
         outcome.value
     }
 
@@ -88,19 +89,26 @@ impl Shard {
         let mut messages = std::mem::take(&mut offer.messages).into_iter();
         while let Some(queue) = queue
             && let Some(newest) = messages.as_slice().last()
-            && let Some(&oldest) = self.queues[queue].groups[offer.group].waiters.first()
+            && let Some(&oldest) = self.store.queues[queue].groups[offer.group].waiters.first()
             && oldest.since() <= newest.pushed.time()
         {
-            let waiter = self.unpark(event.now, oldest).expect("waiter is parked");
+            let waiter = self.store.unpark(event.now, oldest).expect("waiter is parked");
             let batch: Vec<Delivered> = messages.by_ref().take(waiter.batch as usize).collect();
             if waiter.auto_ack {
                 consumed.extend(
                     batch.iter().map(|message| (Arc::clone(&message.partition), message.sequence)),
                 );
             }
-            self.count_popped(event.now, queue, &batch);
-            self.record_poller(event.now, queue, waiter.request_id, waiter.take_params(), true);
-            let reply = Reply::Popped(self.popped(waiter.selector, waiter.take_params(), batch));
+            self.store.count_popped(event.now, queue, &batch);
+            self.store.record_poller(
+                event.now,
+                queue,
+                waiter.request_id,
+                waiter.take_params(),
+                true,
+            );
+            let reply =
+                Reply::Popped(self.store.popped(waiter.selector, waiter.take_params(), batch));
             event.reply(waiter.request_id, reply);
         }
         if let Some(queue) = queue {
@@ -124,7 +132,7 @@ impl Shard {
         let queue = self.find_group_of(event, &unused);
         for (partition, sequence) in consumed {
             if let Some(ring) =
-                queue.and_then(|queue| self.find_ring_of(queue, partition, unused.group))
+                queue.and_then(|queue| self.store.find_ring_of(queue, partition, unused.group))
             {
                 let lease = (*sequence, AckStatus::Completed, None);
                 self.settle(event, ring, unused.group, [lease], drop);

@@ -83,15 +83,15 @@ impl Shard {
         let Some(queue) = self.find_promoted_queue(event, tenant, name) else {
             return false;
         };
-        let options = self.options(queue);
+        let options = self.store.options(queue);
         let fits = match options.policy {
-            Policy::Reject => self.fits_queue(queue, needed.amount()),
+            Policy::Reject => self.store.fits_queue(queue, needed.amount()),
             Policy::DropOldest => {
                 needed.messages <= options.max_length && needed.bytes <= options.max_bytes
             }
         };
-        fits && self.check_budgets(queue, needed.bytes).is_ok()
-            && self.queues[queue].shared.waiters() == 0
+        fits && self.store.check_budgets(queue, needed.bytes).is_ok()
+            && self.store.queues[queue].shared.waiters() == 0
             && options.ttl_ms.is_none_or(|ttl_ms| ttl_ms >= DEADLINE_RESOLUTION_MS)
             && self.blocked.token(tenant, name).is_none()
     }

@@ -25,7 +25,7 @@ impl DepthScan {
         }
     }
 
-    /// Adds a ring's backlog. `Shard::sync_ring` must have brought `ring` up to date with `queue`.
+    /// Adds a ring's backlog. `Store::sync_ring` must have brought `ring` up to date with `queue`.
     pub(crate) fn add(&mut self, queue: &LocalQueue, ring: &Ring) {
         for cursor in ring.cursors.iter() {
             let name = queue.groups[cursor.id].name();

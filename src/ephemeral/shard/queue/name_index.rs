@@ -23,7 +23,7 @@ impl Equivalent<QueueName> for NameRef<'_> {
     }
 }
 
-/// A key into `Shard::queues` or `Shard::hibernated`.
+/// A key into `Store::queues` or `Store::hibernated`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QueueKey {
     Active(QueueId),

@@ -1,4 +1,4 @@
-//! Maps the names of a queue's partitions on this shard to keys in `Shard::rings`, which stores
+//! Maps the names of a queue's partitions on this shard to keys in `Store::rings`, which stores
 //! their messages. The common single-partition case needs no hash table.
 
 use std::collections::BTreeMap;

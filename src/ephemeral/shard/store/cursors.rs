@@ -3,9 +3,9 @@
 //! A *review* of a ring (partition) marks its *abandoned* cursors (see `cursor_rules`). They keep their
 //! messages until `reclaim` needs the room, and become *dormant*, so that they cost a push nothing.
 
+use super::Store;
 use super::cursor_rules::CursorRules;
 use crate::registry::Hold;
-use crate::shard::Shard;
 use crate::shard::keys::{QueueId, RingId, RingSelector};
 use crate::shard::partition::Abandoned;
 use crate::types::{GroupId, Shortage};
@@ -14,7 +14,7 @@ use queen_types::MonoTime;
 /// Each departed visitor causes a review, so reviews are one tick further apart for this many cursors.
 const CURSORS_PER_TICK: usize = 32;
 
-impl Shard {
+impl Store {
     /// Records a pop, or the end of one, on behalf of a group.
     #[inline]
     pub(crate) fn touch_group(&mut self, now: MonoTime, selector: RingSelector) {

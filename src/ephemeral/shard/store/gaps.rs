@@ -1,16 +1,16 @@
 //! Reports the messages that a group has missed: in its `skipped` count, and as a *gap* to one pop
 //! with `gaps=true`.
 //!
-//! A ring records a loss in the cursor, and `Shard::with_ring` calls [`Shard::publish_losses`]. The
+//! A ring records a loss in the cursor, and `Store::with_ring` calls [`Store::publish_losses`]. The
 //! gap of a group that holds all partitions is shared between shards. That of any other group stays
 //! in the cursor, so that a partition which it has left causes no gaps in the one that it reads.
 
+use super::Store;
 use super::deadlines::DeadlineKind;
-use crate::shard::Shard;
 use crate::shard::keys::{RingId, RingSelector};
 use queen_types::MonoTime;
 
-impl Shard {
+impl Store {
     #[cold]
     pub(super) fn publish_losses(&mut self, ring: RingId) {
         let queue = self.rings[ring].queue;

@@ -4,8 +4,8 @@
 //! could consume the partition's next message before the group returns. A queue's only group needs no
 //! such record, because a partition without cursors keeps its messages.
 
+use super::Store;
 use crate::registry::{GroupScope, PopMode, SharedGroup, SharedQueue};
-use crate::shard::Shard;
 use crate::shard::keys::RingId;
 use crate::types::Tier;
 use queen_types::MonoTime;
@@ -37,7 +37,7 @@ pub(super) fn for_each_keeper(queue: &SharedQueue, visit: impl FnMut(&SharedGrou
     }
 }
 
-impl Shard {
+impl Store {
     /// Whether an empty ring must stay after its idle time.
     pub(crate) fn is_kept_when_idle(&mut self, now: MonoTime, key: RingId) -> bool {
         let rules = self.cursor_rules(now, self.rings[key].queue);

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use super::Store;
 use super::candidates::CandidateId;
 use crate::registry::{Hold, SharedQueue};
-use crate::shard::Shard;
 use crate::shard::keys::{QueueId, RingId};
 use crate::shard::partition::{Progress, Ring};
 use crate::shard::queue::LocalQueue;
 use crate::shard::queue::name_index::QueueKey;
 use queen_types::{DEFAULT_PARTITION, MonoTime, TenantId, limits};
 
-impl Shard {
+impl Store {
     pub(crate) fn find_and_restore(
         &mut self,
         now: MonoTime,

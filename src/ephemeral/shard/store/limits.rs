@@ -1,13 +1,13 @@
 //! Checks and reserves the limits that a queue shares with its tenant and the broker.
 
+use super::Store;
 use crate::registry::{CURSOR_BYTES, OverheadCharge};
-use crate::shard::Shard;
 use crate::shard::keys::QueueId;
 use crate::shard::queue::LocalQueue;
 use crate::types::Amount;
 use queen_types::{RESPONSE_BUDGET_FULL, RequestError, TenantId, limits};
 
-impl Shard {
+impl Store {
     pub(crate) fn check_partition_fits(&self, queue: QueueId) -> Result<(), RequestError> {
         let local = &self.queues[queue];
         self.check_partition_limit(local)?;

@@ -5,13 +5,13 @@ mod cursor_rules;
 mod cursors;
 pub(super) mod deadlines;
 mod gaps;
-pub(super) mod hibernate;
+mod hibernate;
 mod kept;
-pub(super) mod left_partitions;
+mod left_partitions;
 mod lifecycle;
 mod limits;
-pub(super) mod linger;
-pub(super) mod moves;
+mod linger;
+mod moves;
 pub(super) mod overhead;
 pub(super) mod parking;
 mod partition_limit;
@@ -21,21 +21,139 @@ pub(super) mod rings;
 mod schedule;
 pub(super) mod sweeps;
 mod sync;
-pub(super) mod traffic;
-pub(super) mod unused;
+mod traffic;
+mod unused;
 pub(super) mod waiters;
 mod window;
 
-use crate::registry::SharedQueue;
-use crate::routing;
-use crate::shard::Shard;
-use crate::shard::keys::{QueueId, RingId, RingRef};
-use crate::shard::partition::RingOptions;
-use crate::shard::queue::name_index::QueueKey;
-use crate::types::{EffectiveOptions, PushStamp};
-use queen_types::{DEFAULT_PARTITION, TenantId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-impl Shard {
+use self::candidates::Reclaimer;
+use self::deadlines::Deadlines;
+use self::hibernate::HibernatedQueue;
+use self::left_partitions::LeftPartitions;
+use self::linger::Linger;
+use self::moves::MoveScans;
+use self::overhead::UnpublishedOverhead;
+use self::sweeps::Sweeps;
+use self::traffic::ChangedQueues;
+use self::unused::UnusedTimer;
+use self::waiters::Waiters;
+use crate::registry::{QueueRegistry, SharedQueue, TenantCache};
+use crate::routing;
+use crate::shard::ShardSettings;
+use crate::shard::collections::chunked_slab::ChunkedSlab;
+use crate::shard::keys::{HibernatedId, QueueId, RingId, RingRef};
+use crate::shard::partition::{Changes, Garbage, Ring, RingOptions};
+use crate::shard::queue::LocalQueue;
+use crate::shard::queue::name_index::{NameIndex, QueueKey};
+use crate::types::{DropCounts, EffectiveOptions, GroupId, PushStamp};
+use queen_types::{BufferBudget, DEFAULT_PARTITION, TenantId};
+
+/// Lingering messages may use `QUEEN_EPHEMERAL_MAX_BYTES` divided by this, split across shards.
+const LINGER_DIVISOR: u64 = 16;
+
+/// Cumulative message counts of one shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Statistics {
+    pub pushed: u64,
+    pub popped: u64,
+    /// Counts only acks with status `completed`.
+    pub acked: u64,
+    pub dropped: DropCounts,
+    pub queues_expired: u64,
+    pub groups_expired: u64,
+}
+
+/// The queues, rings, parked pops and deadlines of one core.
+#[derive(Debug)]
+pub(crate) struct Store {
+    pub(crate) settings: ShardSettings,
+    pub(crate) registry: Arc<QueueRegistry>,
+    pub(crate) tenants: TenantCache,
+    pub(crate) queues: ChunkedSlab<QueueId, LocalQueue>,
+    /// Idle queues in compact form. They have no entry in `queues` or `rings`.
+    pub(crate) hibernated: ChunkedSlab<HibernatedId, HibernatedQueue>,
+    /// The non-zero `QueueGroup::next_shard` values of hibernated queues, by (generation, group).
+    hibernated_next_shard: BTreeMap<(u64, GroupId), u16>,
+    pub(crate) names: NameIndex,
+    pub(crate) rings: ChunkedSlab<RingId, Ring>,
+    /// The last `Ring::serial` that was assigned.
+    ring_serial: u32,
+    /// Interned, because most rings have this name.
+    default_partition: Arc<str>,
+    pub(crate) waiters: Waiters,
+    pub(crate) deadlines: Deadlines,
+    pub(crate) linger: Linger,
+    pub(crate) sweeps: Sweeps,
+    pub(crate) moves: MoveScans,
+    pub(crate) garbage: Garbage,
+    pub(crate) overhead: UnpublishedOverhead,
+    pub(crate) ring_visits: u64,
+    /// By queue generation.
+    pub(crate) unused_timers: BTreeMap<u64, UnusedTimer>,
+    pub(crate) reclaimer: Reclaimer,
+    left_partitions: LeftPartitions,
+    /// During a push of messages that must be delivered at once, their ring; see `immediate`.
+    pub(crate) arriving: Option<RingId>,
+    /// Limits the memory of responses that have not been sent yet.
+    pub(crate) responses: BufferBudget,
+    /// (queue, generation, group) entries to announce to their home shards in `finish_event`.
+    pub(crate) ready_notifications: Vec<(QueueId, u64, GroupId)>,
+    /// (queue, generation) entries whose window counts `finish_event` has to republish.
+    pub(crate) dirty_windows: Vec<(QueueId, u64)>,
+    /// New rings start above this value, so that message ids are never reused.
+    pub(crate) highest_sequence: u64,
+    /// Stamps increase strictly, which gives eviction a total order across partitions.
+    pub(crate) last_push: PushStamp,
+    pub(crate) statistics: Statistics,
+    pub(crate) changed_queues: ChangedQueues,
+    /// Scratch buffer reused by `with_ring`.
+    pub(crate) changes: Changes,
+}
+
+impl Store {
+    pub(crate) fn new(settings: ShardSettings, registry: Arc<QueueRegistry>) -> Store {
+        assert!(settings.shard < settings.shards && settings.ttl_tick_ms > 0);
+        assert_eq!(settings.shards, registry.config().shards);
+        let cap_bytes =
+            registry.config().broker_bytes / LINGER_DIVISOR / u64::from(settings.shards);
+        let has_tenancy = registry.has_tenancy();
+        Store {
+            settings,
+            left_partitions: LeftPartitions::new(registry.config()),
+            registry,
+            tenants: TenantCache::default(),
+            queues: ChunkedSlab::new(),
+            hibernated: ChunkedSlab::new(),
+            hibernated_next_shard: BTreeMap::new(),
+            names: NameIndex::default(),
+            rings: ChunkedSlab::new(),
+            ring_serial: 0,
+            default_partition: Arc::from(DEFAULT_PARTITION),
+            waiters: Waiters::default(),
+            deadlines: Deadlines::default(),
+            linger: Linger::new(cap_bytes, settings.shards, has_tenancy),
+            sweeps: Sweeps::default(),
+            moves: MoveScans::default(),
+            garbage: Garbage::default(),
+            overhead: UnpublishedOverhead::new(has_tenancy),
+            ring_visits: 0,
+            unused_timers: BTreeMap::new(),
+            reclaimer: Reclaimer::default(),
+            arriving: None,
+            responses: BufferBudget::default(),
+            ready_notifications: Vec::new(),
+            dirty_windows: Vec::new(),
+            highest_sequence: 0,
+            last_push: PushStamp::ZERO,
+            statistics: Statistics::default(),
+            changed_queues: ChangedQueues::default(),
+            changes: Changes::default(),
+        }
+    }
+
     pub(crate) fn options(&self, queue: QueueId) -> &EffectiveOptions {
         &self.queues[queue].options
     }

@@ -7,9 +7,9 @@
 
 use std::collections::VecDeque;
 
+use super::Store;
 use super::sweeps::RING_VISIT_STEPS;
 use crate::registry::{GroupScope, SharedQueue};
-use crate::shard::Shard;
 use crate::shard::keys::{HibernatedId, QueueId, RingSelector, SlabKey};
 use crate::shard::queue::LocalQueue;
 use queen_types::{MonoTime, MovedQueues, PlacementKey, limits};
@@ -18,7 +18,7 @@ use queen_types::{MonoTime, MovedQueues, PlacementKey, limits};
 pub(crate) struct MoveScans {
     /// The first is in progress.
     pub(crate) pending: VecDeque<MovedQueues>,
-    /// The keys that it has visited in `Shard::hibernated`, and in `Shard::queues`.
+    /// The keys that it has visited in `Store::hibernated`, and in `Store::queues`.
     hibernated: u32,
     active: u32,
 }
@@ -31,7 +31,7 @@ impl MoveScans {
     }
 }
 
-impl Shard {
+impl Store {
     pub(crate) fn continue_move_scan(&mut self, now: MonoTime) {
         let mut steps = 0;
         while steps < limits::EXPIRE_STEP_MAX && !self.moves.pending.is_empty() {

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::Store;
 use super::deadlines::DeadlineKind;
 use super::overhead::WAITER_BYTES;
 use super::waiters::Waiter;
 use crate::registry::{QueueRemoved, SharedGroup};
-use crate::shard::Shard;
 use crate::shard::keys::{QueueId, RingId, WaiterId};
 use crate::types::GroupId;
 use queen_types::MonoTime;
@@ -23,7 +23,7 @@ pub(crate) struct DetachedWaiter {
     pub(crate) partition: Option<Arc<str>>,
 }
 
-impl Shard {
+impl Store {
     pub(crate) fn park(
         &mut self,
         now: MonoTime,

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
+use super::Store;
 use super::kept::for_each_keeper;
 use crate::registry::{CURSOR_BYTES, EMPTY_PARTITIONS};
-use crate::shard::Shard;
 use crate::shard::queue::LocalQueue;
 use queen_types::{RequestError, TenantId, limits};
 
@@ -29,7 +29,7 @@ const HALF_OF_GRANT: &str = "the queue's partitions and their groups may use onl
     memory that the tenant's grant allows; consume its messages, reuse partitions, or ask the \
     operator to raise maxBytes";
 
-impl Shard {
+impl Store {
     /// Fails if the queue may not have another partition.
     pub(super) fn check_partition_limit(&self, queue: &LocalQueue) -> Result<(), RequestError> {
         if queue.partitions.len() >= limits::PARTITIONS_MAX {

@@ -4,12 +4,12 @@
 //! `SharedGroup`: a *ready bit* or, with a window buffer, a *window count* of the available messages.
 //! The queue's home shard is notified of both at the end of the event.
 
-use crate::shard::Shard;
+use super::Store;
 use crate::shard::keys::{QueueId, RingId, RingRef, RingSelector};
 use crate::types::GroupId;
 use queen_types::limits;
 
-impl Shard {
+impl Store {
     /// Adds the ring to the group's ready list if it has messages and is not listed yet.
     pub(crate) fn mark_ready(&mut self, key: RingId, group: GroupId) {
         let ring = &mut self.rings[key];

@@ -9,11 +9,11 @@
 
 use std::sync::Arc;
 
-use crate::shard::Shard;
+use super::Store;
 use crate::shard::keys::{QueueId, RingSelector};
 use crate::shard::partition::TakeParams;
 use crate::shard::queue::LocalQueue;
-use crate::types::{Delivered, Popped, Reply};
+use crate::types::{Delivered, GroupId, Popped, Reply};
 use queen_types::{
     BufferCharge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError, TenantBudget, TenantId,
 };
@@ -21,7 +21,7 @@ use queen_types::{
 /// Estimated size of a partition or group in a depth report, excluding its name.
 const DEPTH_ROW_BYTES: usize = 64;
 
-impl Shard {
+impl Store {
     pub(crate) fn charge_response(
         &self,
         queue: QueueId,
@@ -93,6 +93,23 @@ impl Shard {
             gap_partition: gap_ring.map(|ring| Arc::clone(&self.rings[ring].partition)),
             charge: self.charge_response(selector.queue, take.peer, &messages),
             messages,
+        }
+    }
+
+    /// Builds an empty pop reply. The queue does not need to exist.
+    pub(crate) fn empty_pop(&self, tenant: TenantId, queue: &str) -> Popped {
+        Popped {
+            queue: Arc::from(queue),
+            tenant,
+            generation: 0,
+            group: GroupId::default(),
+            group_serial: 0,
+            incarnation: self.settings.incarnation,
+            auto_ack: false,
+            gap: false,
+            gap_partition: None,
+            messages: Vec::new(),
+            charge: BufferCharge::NONE,
         }
     }
 }

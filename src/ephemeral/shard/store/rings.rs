@@ -1,22 +1,22 @@
 //! Operations on rings (partitions).
 //!
-//! [`Shard::with_ring`] runs each of them, and propagates its changes to the shared quotas and counters.
+//! [`Store::with_ring`] runs each of them, and propagates its changes to the shared quotas and counters.
 
+use super::Store;
 use crate::registry::{DropCause, QueueRegistry, SharedQueue};
-use crate::shard::Shard;
 use crate::shard::keys::{QueueId, RingId, RingRef, RingSelector};
 use crate::shard::partition::{Changes, Ring, SlotState};
 use crate::types::{Amount, Delivered, DropCounts, GroupId};
 use queen_types::MonoTime;
 
-/// The result of [`Shard::with_ring`].
+/// The result of [`Store::with_ring`].
 pub(crate) struct RingOutcome<R> {
     pub(crate) value: R,
     /// The groups for which messages became available again. The caller wakes their waiters.
     pub(crate) redelivered: Vec<GroupId>,
 }
 
-impl Shard {
+impl Store {
     /// Returns a partition's ring, with its groups brought up to date.
     pub(crate) fn find_ring(&mut self, queue: QueueId, partition: &str) -> Option<RingId> {
         let local = &self.queues[queue];
@@ -167,7 +167,7 @@ impl Shard {
     ) -> Option<u16> {
         let rules = self.cursor_rules(now, queue);
         let is_old = |pushed| rules.old_at(pushed) <= now;
-        let next_ring = |shard: &Shard| shard.queues[queue].oldest().filter(|&(at, _)| is_old(at));
+        let next_ring = |store: &Store| store.queues[queue].oldest().filter(|&(at, _)| is_old(at));
         let local = &self.queues[queue];
         let remote =
             local.shared.oldest_elsewhere(self.settings.shard).filter(|&(_, at)| is_old(at));

@@ -4,14 +4,14 @@
 //! it. An idle ring first frees its buffers, then is compacted if possible (see `hibernate`), and
 //! is finally *collected* (removed).
 
+use super::Store;
 use super::deadlines::DeadlineKind;
-use crate::shard::Shard;
 use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::Ring;
 use crate::types::Policy;
 use queen_types::MonoTime;
 
-impl Shard {
+impl Store {
     /// The start of the idle time of a ring or queue, which a pause can postpone.
     pub(crate) fn idle_since(&self, now: MonoTime, touched: MonoTime) -> MonoTime {
         self.registry.last_pause(now).idle_since(touched, self.settings.implicit_idle_ms)

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
-use crate::shard::Shard;
+use super::Store;
 use crate::shard::keys::{QueueId, RingId};
 use crate::shard::queue::depth::DepthScan;
 use crate::types::ShardOp;
@@ -73,7 +73,7 @@ impl Sweeps {
     }
 }
 
-impl Shard {
+impl Store {
     /// Whether all local rings of the queue can be visited in the current event.
     fn fits_one_slice(&self, queue: QueueId) -> bool {
         let local = &self.queues[queue];

@@ -1,15 +1,15 @@
 //! Applies the changes of a whole queue to its rings (partitions).
 //!
 //! A reset, a gap, a new TTL, or a new or deleted group takes effect at once, by incrementing
-//! `LocalQueue::version`. [`Shard::sync_ring`] applies it to a ring before that ring is next used,
+//! `LocalQueue::version`. [`Store::sync_ring`] applies it to a ring before that ring is next used,
 //! and a sweep visits the remaining ones.
 
-use crate::shard::Shard;
+use super::Store;
 use crate::shard::keys::{QueueId, RingId};
 use crate::shard::partition::Changes;
 use queen_types::MonoTime;
 
-impl Shard {
+impl Store {
     /// Adds cursors for newly registered groups. Must precede every ring operation, which could
     /// otherwise release a message that a new group has not consumed.
     #[inline]

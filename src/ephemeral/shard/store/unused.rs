@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
+use super::Store;
 use super::deadlines::DeadlineKind;
 use crate::registry::SharedQueue;
-use crate::shard::Shard;
 use crate::shard::keys::QueueId;
 use crate::shard::queue::expiry_period::ExpiryPeriod;
 use queen_types::MonoTime;
@@ -21,16 +21,16 @@ pub(crate) struct UnusedTimer {
     pub(crate) armed: MonoTime,
 }
 
-impl Shard {
+impl Store {
     /// Starts, changes or stops a queue's timer according to its options.
     pub(crate) fn update_unused_timer(&mut self, now: MonoTime, queue: QueueId) {
         let local = &self.queues[queue];
         let generation = local.shared.generation();
         if local.home != self.settings.shard || !local.options.expires_unused() {
-            self.unused.timers.remove(&generation);
+            self.unused_timers.remove(&generation);
             return;
         }
-        let timer = self.unused.timers.entry(generation).or_insert_with(|| UnusedTimer {
+        let timer = self.unused_timers.entry(generation).or_insert_with(|| UnusedTimer {
             shared: Arc::clone(&local.shared),
             queue: ExpiryPeriod::default(),
             groups: ExpiryPeriod::default(),
@@ -46,6 +46,6 @@ impl Shard {
     }
 
     pub(crate) fn stop_unused_timer(&mut self, generation: u64) {
-        self.unused.timers.remove(&generation);
+        self.unused_timers.remove(&generation);
     }
 }

@@ -1,6 +1,6 @@
 //! The `windowBuffer` option, which delays a long poll until its batch has filled.
 //!
-//! `long_poll` asks [`Shard::window_delays`] before it wakes a waiter. The waiter's *window* opens
+//! `long_poll` asks [`Store::window_delays`] before it wakes a waiter. The waiter's *window* opens
 //! with the first available message, and closes on its count, on its timeout or when the batch is
 //! full. While it is open, younger waiters cannot overtake the waiter.
 //!
@@ -8,8 +8,8 @@
 //! publishes its *window counts* of available messages in `SharedGroup` and notifies the home
 //! shard. These counts then also determine the ready bits (see `cross_shard_pop`).
 
+use super::Store;
 use super::deadlines::DeadlineKind;
-use crate::shard::Shard;
 use crate::shard::keys::{QueueId, RingSelector, WaiterId};
 use crate::shard::queue::SHORT_READY_LIST;
 use crate::types::{GroupId, WindowBuffer};
@@ -32,7 +32,7 @@ impl Window {
     }
 }
 
-impl Shard {
+impl Store {
     /// Whether the window buffer delays this pop. Opens the window on the first available message.
     pub(crate) fn window_delays(&mut self, now: MonoTime, waiter_id: WaiterId) -> bool {
         let waiter = self.waiters.get(waiter_id).expect("waiter is parked");

@@ -19,20 +19,22 @@ impl Shard {
     /// Collects unused queues and partitions if the broker or `tenant` is short of memory.
     #[inline]
     pub(crate) fn reclaim(&mut self, now: MonoTime, tenant: TenantId, effects: &mut Vec<Effect>) {
-        if self.overhead.has_tenancy || self.registry.overhead().pressure().is_some() {
+        if self.store.overhead.has_tenancy || self.store.registry.overhead().pressure().is_some() {
             self.start_reclaiming(&mut Event::new(now, effects), tenant);
         }
     }
 
     #[inline(never)]
     fn start_reclaiming(&mut self, event: &mut Event<'_>, tenant: TenantId) {
-        let tenant = self.tenants.find(tenant);
+        let tenant = self.store.tenants.find(tenant);
         let pressure = tenant.and_then(|tenant| tenant.overhead().pressure());
-        if pressure.or(self.registry.overhead().pressure()).is_none() {
+        if pressure.or(self.store.registry.overhead().pressure()).is_none() {
             return;
         }
-        if self.reclaimer.search(event.now) {
-            for shard in (0..self.settings.shards).filter(|&shard| shard != self.settings.shard) {
+        if self.store.reclaimer.search(event.now) {
+            for shard in
+                (0..self.store.settings.shards).filter(|&shard| shard != self.store.settings.shard)
+            {
                 event.send(shard, ShardMessage::Reclaim);
             }
         }
@@ -41,22 +43,24 @@ impl Shard {
     }
 
     pub(super) fn continue_reclaiming(&mut self, event: &mut Event<'_>) {
-        if self.reclaimer.repeat_at.take_if(|at| *at <= event.now).is_some() {
-            self.reclaimer.search(event.now);
+        if self.store.reclaimer.repeat_at.take_if(|at| *at <= event.now).is_some() {
+            self.store.reclaimer.search(event.now);
         }
         let mut steps = limits::EXPIRE_STEP_MAX;
-        while steps > 0 && self.reclaimer.has_work() {
+        while steps > 0 && self.store.reclaimer.has_work() {
             // Looking up a queue would end its hibernation, so that comes last.
-            if let Some((id, queue)) = self.reclaimer.step(event.now, &self.rings)
+            if let Some((id, queue)) = self.store.reclaimer.step(event.now, &self.store.rings)
                 && (matches!(id, CandidateId::Partition(_)) || queue.is_disposable())
                 && let Some(key) = self.find_local_queue(event, queue.tenant().id(), queue.name())
-                && self.queues[key].shared.generation() == queue.generation()
+                && self.store.queues[key].shared.generation() == queue.generation()
             {
                 match id {
                     CandidateId::Queue { .. } => _ = self.remove_queue(event, key),
-                    CandidateId::Partition(ring) => self.reclaim_ring(event.now, ring, &mut steps),
+                    CandidateId::Partition(ring) => {
+                        self.store.reclaim_ring(event.now, ring, &mut steps)
+                    }
                 }
-                self.publish_overhead();
+                self.store.publish_overhead();
             }
             steps = steps.saturating_sub(RING_VISIT_STEPS);
         }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::api::read_declaration;
 use crate::registry::{Pressure, QueueRegistry, RegistryConfig, Removal};
 use crate::routing;
+use crate::shard::store::Store;
 use crate::shard::{Effect, Shard, ShardSettings};
 use crate::types::{Command, Grant, Incarnation, Pop, Push, Reply};
 use queen_types::{
@@ -153,7 +154,7 @@ impl Test {
     }
 
     fn has_partition(&self, partition: &str) -> bool {
-        let mut rings = self.shards.iter().flat_map(|shard| shard.rings.iter());
+        let mut rings = self.shards.iter().flat_map(|shard| shard.store.rings.iter());
         rings.any(|(_, ring)| *ring.partition == *partition)
     }
 
@@ -270,14 +271,14 @@ fn one_event_frees_a_bounded_number_of_partitions_and_lingering_messages() {
     test.registry.overhead().add_storage(8 << 20);
     let now = test.now.after_ms(10);
     for shard in &mut test.shards {
-        shard.reclaimer.search(now);
-        while shard.reclaimer.has_work() {
-            let (rings, messages) = (shard.rings.len(), shard.linger.total().messages);
+        shard.store.reclaimer.search(now);
+        while shard.store.reclaimer.has_work() {
+            let (rings, messages) = (shard.store.rings.len(), shard.store.linger.total().messages);
             shard.run_due(now, &mut Vec::new());
-            assert!(rings - shard.rings.len() <= 128);
-            assert!(messages - shard.linger.total().messages < 3_950);
+            assert!(rings - shard.store.rings.len() <= 128);
+            assert!(messages - shard.store.linger.total().messages < 3_950);
         }
-        assert_eq!(shard.rings.len(), 0);
+        assert_eq!(shard.store.rings.len(), 0);
     }
 }
 
@@ -379,7 +380,7 @@ fn queues_in_use_are_rarely_examined_and_do_not_delay_the_others() {
     while test.registry.overhead().pressure() != Some(Pressure::Severe) {
         test.push(&format!("late.{}", test.registry.queue_count()), 1).unwrap();
     }
-    let Shard { reclaimer, rings, .. } = &mut test.shards[0];
+    let Store { reclaimer, rings, .. } = &mut test.shards[0].store;
     let mut steps = 0;
     for ms in 1_000..2_000 {
         let now = test.now.after_ms(ms);

@@ -10,10 +10,10 @@
 
 use std::sync::Arc;
 
+use super::Store;
 use super::candidates::CandidateId;
 use super::deadlines::DeadlineKind;
 use crate::registry::SharedQueue;
-use crate::shard::Shard;
 use crate::shard::keys::{HibernatedId, QueueId};
 use crate::shard::partition::{Cursor, Ring, RingCheckpoint};
 use crate::shard::queue::LocalQueue;
@@ -60,7 +60,7 @@ fn can_restore(queue: &LocalQueue, ring: &Ring) -> bool {
         && named.all(|it| Some(it.id) == first_group(queue) && it.named_at == ring.touched)
 }
 
-impl Shard {
+impl Store {
     /// Whether the queue's state allows hibernation, regardless of idle time.
     pub(crate) fn can_hibernate(&self, key: QueueId) -> bool {
         let queue = &self.queues[key];

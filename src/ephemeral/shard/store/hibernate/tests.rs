@@ -255,7 +255,7 @@ impl Shards {
     /// Returns the numbers of (active, hibernated) queues on a shard.
     fn queues(&self, shard: u16) -> (usize, usize) {
         let shard = &self.shards[usize::from(shard)];
-        (shard.queues.len(), shard.hibernated.len())
+        (shard.store.queues.len(), shard.store.hibernated.len())
     }
 }
 
@@ -273,7 +273,7 @@ fn drained_queue_hibernates_and_wakes() {
     assert_eq!(shards.queues(0), (1, 0));
     shards.advance_to(1_000);
     assert_eq!(shards.queues(0), (0, 1));
-    assert_eq!(shards.shards[0].registry.cursors(), 1);
+    assert_eq!(shards.shards[0].store.registry.cursors(), 1);
     shards.push(HOME_PARTITION, "2");
     assert_eq!(shards.queues(0), (1, 0));
     assert_eq!(sequence(&mut shards), 2, "sequence numbers continue");
@@ -281,7 +281,7 @@ fn drained_queue_hibernates_and_wakes() {
     assert_eq!(shards.queues(0), (0, 1));
     // Hibernated queues are still collected.
     shards.advance_to(1_000 + 2 * IDLE_MS);
-    let registry = &shards.shards[0].registry;
+    let registry = &shards.shards[0].store.registry;
     assert_eq!((registry.queue_count(), registry.cursors()), (0, 0));
     assert_eq!(shards.queues(0), (0, 0));
     assert_eq!(shards.shards[0].next_deadline(), None);
@@ -362,9 +362,9 @@ fn queue_without_ring_hibernates() {
     // The queue hibernates again after its ring is collected.
     shards.advance_to(4 * IDLE_MS);
     assert_eq!(shards.queues(0), (0, 1));
-    let hibernated = shards.shards[0].hibernated.iter().next();
+    let hibernated = shards.shards[0].store.hibernated.iter().next();
     assert!(hibernated.is_some_and(|(_, hibernated)| hibernated.ring.is_none()));
-    assert_eq!(shards.shards[0].registry.cursors(), 0);
+    assert_eq!(shards.shards[0].store.registry.cursors(), 0);
     assert!(shards.delete());
     assert_eq!(shards.queues(0), (0, 0));
 
@@ -374,7 +374,7 @@ fn queue_without_ring_hibernates() {
     assert_eq!(shards.queues(0), (0, 1));
     shards.advance_to(2 * IDLE_MS);
     assert_eq!(shards.queues(0), (0, 0));
-    assert_eq!(shards.shards[0].registry.queue_count(), 0);
+    assert_eq!(shards.shards[0].store.registry.queue_count(), 0);
 }
 
 #[test]
@@ -400,13 +400,13 @@ fn polled_queue_stays_active() {
     let mut shards = Shards::new(1, 0);
     shards.push(HOME_PARTITION, "1");
     assert_eq!(shards.pop(ANY), ["1"]);
-    let serial = shards.shards[0].ring_serial;
+    let serial = shards.shards[0].store.ring_serial;
     for round in 1..100 {
         shards.advance_to(round * 100);
         assert_eq!(shards.queues(0), (1, 0));
         assert!(shards.pop(ANY).is_empty());
     }
-    assert_eq!(shards.shards[0].ring_serial, serial);
+    assert_eq!(shards.shards[0].store.ring_serial, serial);
     shards.advance_to(11_000);
     assert_eq!(shards.queues(0), (0, 1));
 }
@@ -424,7 +424,7 @@ fn ring_emptied_by_eviction_shrinks() {
     shards.push(HOME_PARTITION, "2");
     shards.push(HOME_PARTITION, "3");
     shards.advance_to(12_000);
-    let mut rings = shards.shards[0].rings.iter();
+    let mut rings = shards.shards[0].store.rings.iter();
     assert!(rings.all(|(_, ring)| (ring.slots.capacity() > 0) == (ring.slots.live() > 0)));
 }
 
@@ -448,7 +448,7 @@ fn windowed_queue_hibernates_on_remote_shard() {
         shards.advance_to(shards.at_ms + 2_000);
         assert_eq!(shards.queues(remote), (0, 1));
     }
-    let shared = &shards.shards[0].registry.peek(TenantId::DEFAULT, shards.name);
+    let shared = &shards.shards[0].store.registry.peek(TenantId::DEFAULT, shards.name);
     let groups = shared.as_ref().expect("queue exists").groups_since(0);
     assert_eq!(groups[0].available_elsewhere(shards.home()), 0);
 }
@@ -473,7 +473,7 @@ fn round_robin_position_survives_hibernation() {
     let mut pairs = seen.windows(2);
     assert!(pairs.all(|pair| pair[0] != pair[1]), "not round-robin: {seen:?}");
     assert!(shards.delete());
-    assert!(shards.shards.iter().all(|shard| shard.hibernated_next_shard.is_empty()));
+    assert!(shards.shards.iter().all(|shard| shard.store.hibernated_next_shard.is_empty()));
 }
 
 #[test]
@@ -545,8 +545,10 @@ fn waiters_survive_delete_of_hibernated_queue() {
             assert_eq!(texts(&shards.popped(request_id).expect("woken")), ["2"]);
             shards.advance_to(shards.at_ms + 2_000);
             assert!(shards.delete());
-            let queues =
-                shards.shards.iter().map(|shard| shard.queues.len() + shard.hibernated.len());
+            let queues = shards
+                .shards
+                .iter()
+                .map(|shard| shard.store.queues.len() + shard.store.hibernated.len());
             assert_eq!(queues.sum::<usize>(), 0);
         }
     }
@@ -610,7 +612,7 @@ fn queue_churn_leaks_nothing() {
         shards.check();
         assert!((0..count).all(|shard| shards.queues(shard) == (0, 0)));
         assert!(shards.shards.iter().all(|shard| shard.next_deadline().is_none()));
-        let registry = &shards.shards[0].registry;
+        let registry = &shards.shards[0].store.registry;
         assert_eq!((registry.queue_count(), registry.cursors()), (0, 0));
     }
 }
@@ -638,9 +640,9 @@ fn gap_after_a_move_reaches_queues_that_hibernate_or_wake_during_the_scan() {
     assert_eq!(shards.queues(0), (602, 598));
     // Some active queues now hibernate before the scan reaches them.
     shards.at_ms = 2_000;
-    let active = Vec::from_iter(shards.shards[0].queues.iter().map(|(key, _)| key));
+    let active = Vec::from_iter(shards.shards[0].store.queues.iter().map(|(key, _)| key));
     let now = shards.now();
-    assert!(active[300..].iter().all(|&key| shards.shards[0].hibernate(now, key)));
+    assert!(active[300..].iter().all(|&key| shards.shards[0].store.hibernate(now, key)));
     shards.advance_to(3_000);
     assert_eq!(shards.queues(0), (0, 1_200));
     for index in 1..1_200 {

@@ -4,8 +4,8 @@
 //! registry then rejects requests that need more memory than is left. With tenancy, each change is
 //! also charged to its tenant, at once.
 
+use super::Store;
 use crate::registry::{CURSOR_BYTES, SharedQueue};
-use crate::shard::Shard;
 use crate::shard::partition::{Cursor, Ring};
 use queen_types::DEFAULT_PARTITION;
 
@@ -93,7 +93,7 @@ impl UnpublishedOverhead {
     }
 }
 
-impl Shard {
+impl Store {
     #[inline]
     pub(crate) fn publish_overhead(&mut self) {
         if self.overhead.storage.abs() + self.overhead.leases.abs() >= PUBLISH_BYTES {

@@ -7,8 +7,8 @@
 
 use std::collections::VecDeque;
 
+use super::Store;
 use crate::registry::CONSUMER_GRACE_MS;
-use crate::shard::Shard;
 use crate::shard::keys::QueueId;
 use crate::shard::partition::TakeParams;
 use crate::shard::queue::LocalQueue;
@@ -64,7 +64,7 @@ impl ChangedQueues {
     }
 }
 
-impl Shard {
+impl Store {
     #[inline]
     pub(crate) fn traffic_mut(&mut self, now: MonoTime, key: QueueId) -> &mut LocalTraffic {
         self.changed_queues.update(now, key, &mut self.queues[key])
@@ -120,7 +120,7 @@ impl Shard {
 
     /// Counts the messages of a failed push as rejected, and the push as use, if the queue exists.
     #[cold]
-    pub fn count_rejected(
+    pub(crate) fn count_rejected(
         &mut self,
         now: MonoTime,
         tenant: TenantId,

@@ -163,7 +163,7 @@ impl Test {
         }
         self.now = end;
         self.shards.iter().for_each(Shard::check);
-        self.shards[0].registry.peek(TenantId::DEFAULT, "q").unwrap().traffic_at(end)
+        self.shards[0].store.registry.peek(TenantId::DEFAULT, "q").unwrap().traffic_at(end)
     }
 
     fn traffic(&mut self) -> QueueTraffic {
@@ -183,7 +183,7 @@ fn totals_cover_all_shards_and_survive_hibernation() {
         assert_eq!((traffic.popped, traffic.waits), (round * 5, round * 5));
         assert_eq!((traffic.wait_us / traffic.waits).div_ceil(1_000), 400);
         for shard in &test.shards {
-            assert_eq!((shard.hibernated.len(), shard.next_deadline()), (1, None));
+            assert_eq!((shard.store.hibernated.len(), shard.next_deadline()), (1, None));
         }
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct Event<'a> {
     /// Steps that pops may still use to remove expired messages or wake waiters. At 0 a pop is
     /// *interrupted*: if it has found nothing yet, it continues in a later event.
     pub(crate) pop_steps: usize,
-    /// Set for each pop by `Shard::begin_take`.
+    /// Set for each pop by `delivery::begin_take`.
     pub(crate) response_size: ResponseSize,
 }
 

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use crate::shard::Shard;
 use crate::shard::event::Event;
 use crate::shard::keys::QueueId;
+use crate::shard::{Shard, delivery};
 use crate::types::{Popped, Reply, ShardOp};
 use queen_types::{RequestId, TenantId};
 
@@ -71,7 +71,7 @@ impl Shard {
                 ended = waiters.remove(&id).unwrap_or_default();
             }
             for waiter_id in ended {
-                self.reply_empty(event, waiter_id);
+                delivery::reply_empty(&mut self.store, event, waiter_id);
             }
             self.store.queues[queue].replace_group(id, new);
         }

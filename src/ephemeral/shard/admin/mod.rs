@@ -21,7 +21,7 @@ use crate::shard::queue::depth::DepthScan;
 use crate::shard::queue::options_of;
 use crate::shard::store::parking::DetachedWaiter;
 use crate::shard::store::waiters::Waiter;
-use crate::shard::{LOOKUP_ATTEMPTS_MAX, Shard};
+use crate::shard::{LOOKUP_ATTEMPTS_MAX, Shard, delivery};
 use crate::types::{Configure, Depth, Popped, Reply, ShardOp, Tier};
 use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, limits};
 
@@ -74,7 +74,9 @@ impl Shard {
                 MonoTime::from_us(next_tick_us.saturating_sub(ttl_ms * 1_000)).min(event.now);
             let mut steps = limits::EXPIRE_STEP_MAX;
             for ring in self.store.rings_to_update_now(queue) {
-                if self.refresh_ring_within(event, ring, &mut steps) == Progress::OutOfSteps {
+                if delivery::refresh_ring_within(&mut self.store, event, ring, &mut steps)
+                    == Progress::OutOfSteps
+                {
                     self.store.rings[ring].keep_expired(cutoff);
                 }
             }
@@ -100,7 +102,7 @@ impl Shard {
         // saw.
         self.store.republish_ready_bits(queue);
         if after.window_buffer != before.window_buffer {
-            self.reopen_windows(event, queue);
+            delivery::reopen_windows(&mut self.store, event, queue);
         }
     }
 
@@ -156,7 +158,7 @@ impl Shard {
     fn refresh_rings(&mut self, event: &mut Event<'_>, queue: QueueId) {
         let mut steps = limits::EXPIRE_STEP_MAX;
         for ring in self.store.rings_to_update_now(queue) {
-            self.refresh_ring_within(event, ring, &mut steps);
+            delivery::refresh_ring_within(&mut self.store, event, ring, &mut steps);
             self.store.review_cursors(event.now, ring);
             self.store.arm_ring(event.now, ring);
         }
@@ -211,9 +213,9 @@ impl Shard {
         let windowed = self.store.queues[selector.queue].has_window();
         let ready_mask = self.store.ready_remote_shards(selector);
         if !windowed && ready_mask != 0 {
-            self.resume_across_shards(event, waiter_id, ready_mask, None);
+            delivery::resume_across_shards(&mut self.store, event, waiter_id, ready_mask, None);
         } else {
-            self.wake_selected(event, selector);
+            delivery::wake_selected(&mut self.store, event, selector);
         }
     }
 
@@ -248,7 +250,7 @@ impl Shard {
         let mut scan = DepthScan::new(group_filter);
         let mut steps = limits::EXPIRE_STEP_MAX;
         for ring in self.store.rings_to_update_now(queue) {
-            self.refresh_ring_within(event, ring, &mut steps);
+            delivery::refresh_ring_within(&mut self.store, event, ring, &mut steps);
             self.store.wake_cursors(ring);
         }
         if !self.store.queues[queue].is_sweeping {

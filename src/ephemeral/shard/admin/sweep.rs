@@ -10,10 +10,10 @@
 
 use std::sync::Arc;
 
-use crate::shard::Shard;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
 use crate::shard::store::sweeps::{MESSAGES_PER_STEP, RING_VISIT_STEPS, Task};
+use crate::shard::{Shard, delivery};
 use crate::types::ShardOpResult;
 use queen_types::limits;
 
@@ -71,7 +71,7 @@ impl Shard {
                 Task::Update(_) if local.is_dropped => self.store.free_ring(ring),
                 Task::Update(_) => self.update_ring(event, ring, &mut steps),
                 Task::Measure { scan, .. } => {
-                    self.refresh_ring_within(event, ring, &mut steps);
+                    delivery::refresh_ring_within(&mut self.store, event, ring, &mut steps);
                     // Serving a waiter may have added a group.
                     self.store.sync_ring(ring);
                     self.store.wake_cursors(ring);
@@ -86,9 +86,9 @@ impl Shard {
     }
 
     pub(crate) fn update_ring(&mut self, event: &mut Event<'_>, ring: RingId, steps: &mut usize) {
-        self.refresh_ring_within(event, ring, steps);
+        delivery::refresh_ring_within(&mut self.store, event, ring, steps);
         for group in self.store.rings[ring].cursors.awake_ids() {
-            self.wake_waiters(event, ring, group);
+            delivery::wake_waiters(&mut self.store, event, ring, group);
         }
         self.store.wake_cursors(ring);
         self.store.publish_ring_use(event.now, ring);

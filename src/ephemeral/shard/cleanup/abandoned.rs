@@ -20,11 +20,11 @@
 use std::sync::Arc;
 
 use crate::registry::{Hold, Removal, SharedQueue};
-use crate::shard::Shard;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
 use crate::shard::partition::{Cursor, Progress};
 use crate::shard::queue::{LocalQueue, QueueGroup};
+use crate::shard::{Shard, delivery};
 use crate::types::Shortage;
 use queen_types::{MonoTime, TenantId, limits};
 
@@ -47,7 +47,7 @@ impl Shard {
     pub(crate) fn review_everywhere(&mut self, event: &mut Event<'_>, queue: QueueId) {
         let local = &self.store.queues[queue];
         local.shared.request_reload();
-        self.send_refresh(event, &local.queue_ref(), local.shared.shards());
+        delivery::send_refresh(&self.store, event, &local.queue_ref(), local.shared.shards());
         self.reload_options(event, queue);
     }
 
@@ -131,7 +131,7 @@ impl Shard {
             }
         }
         if has_wildcard {
-            self.send_refresh(event, &local.queue_ref(), local.shared.shards());
+            delivery::send_refresh(&self.store, event, &local.queue_ref(), local.shared.shards());
             self.sync_replaced_groups(event, queue);
         }
         self.store.apply_queue_changes(key);
@@ -171,7 +171,7 @@ impl Shard {
         });
         if deleted > 0 {
             self.store.registry.abandoned().record(now, Removal::Cursors, cursors, &shared);
-            self.send_refresh(event, &shared.queue_ref(), shared.shards());
+            delivery::send_refresh(&self.store, event, &shared.queue_ref(), shared.shards());
             self.sync_replaced_groups(event, queue);
         }
         deleted > 0
@@ -200,7 +200,7 @@ impl Shard {
 
     /// Has every shard of the queue apply the changes in the registry, this one at once.
     pub(crate) fn refresh_everywhere(&mut self, event: &mut Event<'_>, queue: &SharedQueue) {
-        self.send_refresh(event, &queue.queue_ref(), queue.shards());
+        delivery::send_refresh(&self.store, event, &queue.queue_ref(), queue.shards());
         self.find_local_queue(event, queue.tenant().id(), queue.name());
         self.store.publish_overhead();
     }

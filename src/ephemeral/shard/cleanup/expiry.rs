@@ -10,11 +10,11 @@
 
 use std::sync::Arc;
 
-use crate::shard::Shard;
 use crate::shard::event::{Effect, Event, QueueEvent};
 use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::Progress;
 use crate::shard::store::deadlines::{DeadlineKind, Entry, STALE_STEP_MAX};
+use crate::shard::{Shard, delivery};
 use crate::types::{Shortage, Tier};
 use queen_types::{MonoTime, limits};
 
@@ -72,12 +72,12 @@ impl Shard {
             match kind {
                 DeadlineKind::Wake(serial) => {
                     if let Some(&(waiter_id, _)) = self.store.waiters.find_by_serial(serial) {
-                        self.on_wake_deadline(event, waiter_id);
+                        delivery::on_wake_deadline(&mut self.store, event, waiter_id);
                     }
                 }
                 DeadlineKind::Timeout(serial) => {
                     if let Some(&(waiter_id, _)) = self.store.waiters.find_by_serial(serial) {
-                        self.time_out(event, waiter_id);
+                        delivery::time_out(&mut self.store, event, waiter_id);
                     }
                 }
                 DeadlineKind::BlockedPush(token) => {
@@ -128,7 +128,7 @@ impl Shard {
     ) -> Progress {
         let queue = self.store.rings[key].queue;
         let before = *steps;
-        let mut progress = self.refresh_ring_within(event, key, steps);
+        let mut progress = delivery::refresh_ring_within(&mut self.store, event, key, steps);
         self.expiry_steps += (before - *steps) as u64;
         if progress == Progress::Finished && self.store.rings[key].lingering().messages > 0 {
             let linger_ms = self.store.settings.linger_ms;
@@ -289,7 +289,7 @@ impl Shard {
             event.notify(QueueEvent::Removed(queue_ref.clone()));
         }
         self.store.drop_queue(key);
-        self.send_refresh(event, &queue_ref, shared.shards());
+        delivery::send_refresh(&self.store, event, &queue_ref, shared.shards());
         true
     }
 }

@@ -13,10 +13,10 @@ use std::sync::Arc;
 
 use crate::registry::SharedQueue;
 use crate::routing;
-use crate::shard::Shard;
 use crate::shard::event::{Effect, Event};
 use crate::shard::keys::QueueId;
 use crate::shard::store::deadlines::DeadlineKind;
+use crate::shard::{Shard, delivery};
 use crate::types::{QueueRef, ShardMessage, Tier};
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
 
@@ -73,7 +73,7 @@ impl Shard {
         let queue = shared.queue_ref();
         self.store.statistics.groups_expired += expired_groups;
         if expired_groups > 0 {
-            self.send_refresh(event, &queue, shared.shards());
+            delivery::send_refresh(&self.store, event, &queue, shared.shards());
             self.find_generation(event, &queue);
         }
         if end <= event.now {

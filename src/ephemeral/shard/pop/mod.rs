@@ -4,26 +4,23 @@
 //! for some (see `long_poll`). A *wildcard* pop names no partition, and may be sent to other shards
 //! (see `cross_shard_pop`).
 
-pub(super) mod cross_shard_pop;
-mod settle;
+mod ack;
+mod cancel;
+mod cross_shard_pop;
 
 use std::sync::Arc;
 
-use self::cross_shard_pop::Requester;
 use crate::registry::{CURSOR_BYTES, GroupScope, Hold, PopMode};
+use crate::shard::delivery::cross_shard::Requester;
 use crate::shard::event::Event;
-use crate::shard::keys::{QueueId, RingId, RingSelector, WaiterId};
-use crate::shard::partition::{Cursor, Progress, ResponseSize, TakeLimits, TakeParams};
+use crate::shard::keys::{QueueId, RingSelector};
+use crate::shard::partition::{Cursor, TakeParams};
 use crate::shard::queue::LocalQueue;
 use crate::shard::store::overhead::WAITER_BYTES;
-use crate::shard::store::responses::response_bytes;
 use crate::shard::store::waiters::Waiter;
-use crate::shard::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::types::{Delivered, GroupId, Pop, Popped, Reply};
-use queen_types::{RequestError, RequestId, TenantId, limits};
-
-/// The cost of a ring that has nothing to deliver, in the unit of [`limits::EXPIRE_STEP_MAX`].
-const EMPTY_RING_STEPS: usize = 8;
+use crate::shard::{LOOKUP_ATTEMPTS_MAX, Shard, delivery};
+use crate::types::{GroupId, Pop, Popped, Reply};
+use queen_types::{RequestError, RequestId, TenantId};
 
 /// Half of the shortest idle time. A group that has popped more recently cannot be abandoned.
 const RETURN_AFTER_MS: u64 = 500;
@@ -87,7 +84,7 @@ impl Shard {
         self.store.queues[selector.queue].groups[selector.group].shared.raise_mode(mode);
         if let Some(ring) = selector.ring {
             self.store.rings[ring].had_reader |= !pop.transient;
-            self.refresh_ring(event, ring);
+            delivery::refresh_ring(&mut self.store, event, ring);
         } else if pop.gaps {
             self.assume_dormant_losses(event, selector);
         }
@@ -107,16 +104,22 @@ impl Shard {
             let ready_mask = self.store.ready_remote_shards(selector);
             if ready_mask != 0 {
                 let requester = Requester { request_id, waits: wait_ms > 0, first: None };
-                let reply =
-                    self.start_cross_shard_pop(event, selector, take, ready_mask, requester);
+                let reply = delivery::start_cross_shard_pop(
+                    &mut self.store,
+                    event,
+                    selector,
+                    take,
+                    ready_mask,
+                    requester,
+                );
                 return reply.map_or(PopAttempt::Deferred, PopAttempt::Done);
             }
-            let messages = self.take(event, selector, take, None);
+            let messages = delivery::take_batch(&mut self.store, event, selector, take, None);
             if messages.is_empty() && event.response_size.is_full {
                 let err = self.store.no_room_error(selector.queue, take.auto_ack);
                 return PopAttempt::Done(Reply::Rejected(err));
             }
-            let is_over = wait_ms == 0 && !self.is_interrupted(event, selector);
+            let is_over = wait_ms == 0 && !delivery::is_interrupted(&self.store, event, selector);
             if is_over || !messages.is_empty() {
                 let has_messages = !messages.is_empty();
                 self.store.record_poller(event.now, selector.queue, request_id, take, has_messages);
@@ -157,26 +160,18 @@ impl Shard {
         if self.store.park(event.now, waiter_id, waiter).is_err() {
             return PopAttempt::Removed;
         }
-        self.retry_if_interrupted(event, waiter_id);
+        delivery::retry_if_interrupted(&mut self.store, event, waiter_id);
         if windowed {
-            self.wake_if_windowed(event, selector);
+            delivery::wake_if_windowed(&mut self.store, event, selector);
             return PopAttempt::Deferred;
         }
         let ready_mask = self.store.ready_remote_shards(selector);
         if ready_mask != 0 {
             // Another shard became ready before it could observe this waiter, so it will not notify
             // us.
-            self.resume_across_shards(event, waiter_id, ready_mask, None);
+            delivery::resume_across_shards(&mut self.store, event, waiter_id, ready_mask, None);
         }
         PopAttempt::Deferred
-    }
-
-    /// Whether a pop that has found nothing may have missed messages, and must continue later. That
-    /// is so if the event's steps ran out, or a sweep is still adding the pop's group to the rings.
-    pub(crate) fn is_interrupted(&self, event: &Event<'_>, selector: RingSelector) -> bool {
-        event.pop_steps == 0
-            || (selector.ring.is_none()
-                && self.store.queues[selector.queue].is_joining(selector.group))
     }
 
     /// Resolves the queue, group and ring of a pop, creating any that are missing.
@@ -267,7 +262,7 @@ impl Shard {
         if hold == Hold::All && (local.has_window() || local.shared.group_replacements() > 0) {
             // The group's window needs message counts from the other shards. They also apply a
             // replacement only at a lookup, and until then would not count expiries for the group.
-            self.send_refresh(event, &local.queue_ref(), local.shared.shards());
+            delivery::send_refresh(&self.store, event, &local.queue_ref(), local.shared.shards());
         }
         // Rings schedule the expiry of a group's cursors only once it names a partition.
         let starts_expiry = local.options.group_expires_ms.is_some()
@@ -286,166 +281,12 @@ impl Shard {
         )
     }
 
-    /// Takes up to one batch. A wildcard `waiter` skips rings on which an older pop is parked.
-    pub(crate) fn take(
-        &mut self,
-        event: &mut Event<'_>,
-        selector: RingSelector,
-        take: TakeParams,
-        waiter: Option<WaiterId>,
-    ) -> Vec<Delivered> {
-        let mut delivered = Vec::new();
-        self.begin_take(event, selector.queue, take, &delivered);
-        self.limit_leases(event, selector.queue, take);
-        match selector.ring {
-            Some(ring) => {
-                self.take_from_ring(event, ring, take, &mut delivered);
-                if self.store.settings.shards > 1 {
-                    // Clear a stale ready bit now, or it would cost a wildcard pop an extra hop.
-                    self.store.prune_ready_list(selector.queue, selector.group);
-                }
-            }
-            None => self.take_round_robin(event, selector.queue, take, waiter, &mut delivered),
-        }
-        self.store.count_popped(event.now, selector.queue, &delivered);
-        delivered
-    }
-
-    pub(crate) fn take_from_ring(
-        &mut self,
-        event: &mut Event<'_>,
-        ring: RingId,
-        take: TakeParams,
-        delivered: &mut Vec<Delivered>,
-    ) {
-        let ring_options = self.store.ring_options(self.store.rings[ring].queue);
-        let mut left = TakeLimits { steps: event.pop_steps, size: event.response_size };
-        loop {
-            let outcome = self.store.with_ring(ring, |ring, changes| {
-                ring.touched = event.now;
-                ring.take(event.now, ring_options, take, &mut left, delivered, changes)
-            });
-            let Some(lingering) = outcome.value else {
-                break;
-            };
-            if self.store.revive(ring, lingering) {
-                continue;
-            }
-            if !delivered.is_empty() {
-                // The acks for this batch may make room.
-                left.size.is_full = true;
-                break;
-            }
-            self.store.with_ring(ring, |ring, _| ring.skip_lingering(take.group, lingering));
-        }
-        if !delivered.is_empty() {
-            let ring = &mut self.store.rings[ring];
-            self.store.queues[ring.queue].groups[take.group]
-                .set_has_stored_deliveries(&mut ring.cursors[take.group], true);
-        }
-        event.pop_steps = left.steps;
-        event.response_size = left.size;
-        self.store.publish_use(event.now, ring, take.group);
-        self.store.arm_ring(event.now, ring);
-    }
-
-    /// Fills the batch from the ready rings in order. A ring with messages left moves to the back
-    /// of the list, so that a busy partition cannot starve the others.
-    fn take_round_robin(
-        &mut self,
-        event: &mut Event<'_>,
-        queue: QueueId,
-        take: TakeParams,
-        waiter: Option<WaiterId>,
-        delivered: &mut Vec<Delivered>,
-    ) {
-        let group = take.group;
-        let visits = self.store.queues[queue].groups[group].ready.len();
-        for _ in 0..visits {
-            if take.is_filled_by(delivered.len())
-                || event.pop_steps == 0
-                || event.response_size.is_full
-            {
-                break;
-            }
-            let state = &mut self.store.queues[queue].groups[group];
-            let entry = state.ready.pop_front().expect("a visit per entry");
-            let Some(ring) = self.store.resolve_ring(entry) else {
-                let state = &mut self.store.queues[queue].groups[group];
-                state.stale = state.stale.saturating_sub(1);
-                continue;
-            };
-            if !self.store.has_older_waiter(ring, take.group, waiter) {
-                let before = delivered.len();
-                self.take_from_ring(event, ring, take, delivered);
-                if delivered.len() == before {
-                    event.spend_pop_steps(EMPTY_RING_STEPS);
-                }
-            }
-            self.store.rings[ring].cursors[group].ready = false;
-            self.store.mark_ready(ring, take.group);
-        }
-        let state = &self.store.queues[queue].groups[group];
-        if state.ready.is_empty() {
-            self.store.clear_ready_bit(queue, take.group);
-        }
-    }
-
-    /// Expires a ring's overdue leases and messages, then offers the redeliveries to waiters.
-    fn refresh_ring(&mut self, event: &mut Event<'_>, ring: RingId) {
-        let mut steps = limits::EXPIRE_STEP_MAX;
-        self.refresh_ring_within(event, ring, &mut steps);
-    }
-
-    /// Like `refresh_ring`, with the caller's `steps`.
-    pub(crate) fn refresh_ring_within(
-        &mut self,
-        event: &mut Event<'_>,
-        ring: RingId,
-        steps: &mut usize,
-    ) -> Progress {
-        let ring_options = self.store.ring_options(self.store.rings[ring].queue);
-        let outcome = self
-            .store
-            .with_ring(ring, |ring, changes| ring.refresh(event.now, ring_options, steps, changes));
-        for group in outcome.redelivered {
-            self.wake_waiters(event, ring, group);
-        }
-        outcome.value
-    }
-
     /// Gives a wildcard pop a gap if its group has dormant cursors, and has all shards wake them.
     fn assume_dormant_losses(&mut self, event: &mut Event<'_>, selector: RingSelector) {
         let losses = &self.store.queues[selector.queue].groups[selector.group].shared.losses;
         if losses.take_incomplete() {
             losses.set_gap();
             self.review_everywhere(event, selector.queue);
-        }
-    }
-
-    /// Sets [`Event::response_size`] for a pop that already has the messages in `taken`.
-    pub(crate) fn begin_take(
-        &self,
-        event: &mut Event<'_>,
-        queue: QueueId,
-        take: TakeParams,
-        taken: &[Delivered],
-    ) {
-        let taken_bytes = response_bytes(taken);
-        event.response_size = ResponseSize::new(
-            self.store
-                .response_budget(queue)
-                .allowed_bytes_for(take.peer)
-                .saturating_sub(taken_bytes),
-        );
-    }
-
-    /// Leaves no room in the response if no more messages may be leased. A check on arrival is not
-    /// enough, because one push can fill the parked pops of thousands of groups.
-    #[inline]
-    fn limit_leases(&self, event: &mut Event<'_>, queue: QueueId, take: TakeParams) {
-        if !take.auto_ack && self.store.check_leases(queue).is_err() {
-            event.response_size = ResponseSize::new(0);
         }
     }
 

@@ -13,10 +13,10 @@
 
 use std::sync::Arc;
 
-use crate::shard::Shard;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingSelector};
 use crate::shard::partition::TakeParams;
+use crate::shard::{Shard, delivery};
 use crate::types::{AckStatus, Amount, Delivered, MessageTtl, Popped, Push, Reply, ShardMessage};
 use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, limits};
 
@@ -65,8 +65,8 @@ impl Shard {
                 peer: None,
             };
             let mut messages = Vec::new();
-            self.begin_take(event, queue, take, &messages);
-            self.take_from_ring(event, ring, take, &mut messages);
+            delivery::begin_take(&self.store, event, queue, take, &messages);
+            delivery::take_from_ring(&mut self.store, event, ring, take, &mut messages);
             if !messages.is_empty() {
                 let selector = RingSelector { queue, ring: None, group };
                 let message = ShardMessage::Offer(self.store.popped(selector, take, messages));
@@ -113,7 +113,11 @@ impl Shard {
         }
         if let Some(queue) = queue {
             // An open window of a served pop may have blocked younger ones.
-            self.wake_if_windowed(event, RingSelector { queue, ring: None, group: offer.group });
+            delivery::wake_if_windowed(
+                &mut self.store,
+                event,
+                RingSelector { queue, ring: None, group: offer.group },
+            );
         }
         offer.messages = messages.collect();
         if !consumed.is_empty() || !offer.messages.is_empty() {
@@ -135,7 +139,7 @@ impl Shard {
                 queue.and_then(|queue| self.store.find_ring_of(queue, partition, unused.group))
             {
                 let lease = (*sequence, AckStatus::Completed, None);
-                self.settle(event, ring, unused.group, [lease], drop);
+                delivery::settle(&mut self.store, event, ring, unused.group, [lease], drop);
             }
         }
         self.requeue_messages(event, unused);

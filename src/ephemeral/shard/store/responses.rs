@@ -1,7 +1,7 @@
 //! Applies the response budget, which limits the memory of unsent responses, to pops and depth
 //! reports.
 //!
-//! A pop calls [`Shard::begin_take`] before it reads a ring. Its reply then holds a `BufferCharge` until
+//! A pop calls [`delivery::begin_take`] before it reads a ring. Its reply then holds a `BufferCharge` until
 //! it has been sent.
 //!
 //! A pop is limited before it takes messages. Undoing it afterwards could lose `autoAck` messages,

@@ -4,12 +4,11 @@
 //! `Shard::apply` calls [`Shard::ack`], and the event loop calls [`Shard::requeue`]. Both wake the
 //! waiters for messages that become available again.
 
-use crate::shard::Shard;
 use crate::shard::event::{Effect, Event};
-use crate::shard::keys::{RingId, RingSelector};
+use crate::shard::keys::RingSelector;
 use crate::shard::partition::Ring;
-use crate::shard::store::rings::RingOutcome;
-use crate::types::{Ack, AckOutcome, AckStatus, GroupId, IdPrefix, MessageId, Popped, Reply};
+use crate::shard::{Shard, delivery};
+use crate::types::{Ack, AckOutcome, AckStatus, IdPrefix, MessageId, Popped, Reply};
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 impl Shard {
@@ -46,7 +45,9 @@ impl Shard {
                     let run = items.iter().map_while(|it| {
                         Some((prefix.sequence_of(&it.id)?, it.status, it.attempts))
                     });
-                    self.settle(event, ring, group, run, |outcome| outcomes.push(outcome));
+                    delivery::settle(&mut self.store, event, ring, group, run, |outcome| {
+                        outcomes.push(outcome)
+                    });
                 }
                 _ => outcomes.push(AckOutcome::Unknown),
             }
@@ -61,46 +62,6 @@ impl Shard {
             self.store.queues[queue].shared.record_ack();
         }
         Ok(Reply::Acked(outcomes))
-    }
-
-    /// Settles leases of one ring, each given by its sequence, its new status and the attempts that it
-    /// must have. They share one update of the counters that all cores write, which frees their room.
-    /// Stops after a redelivery, so that a waiter gets that before the next lease is settled.
-    pub(crate) fn settle(
-        &mut self,
-        event: &mut Event<'_>,
-        ring: RingId,
-        group: GroupId,
-        leases: impl IntoIterator<Item = (u64, AckStatus, Option<u32>)>,
-        mut on_outcome: impl FnMut(AckOutcome),
-    ) {
-        let (now, options) = (event.now, self.store.ring_options(self.store.rings[ring].queue));
-        let RingOutcome { redelivered, .. } = self.store.with_ring(ring, |ring, changes| {
-            ring.touched = now;
-            for (sequence, status, attempts) in leases {
-                if let Some(attempts) = attempts
-                    && let Some(lease) = ring.cursors[group].lease(sequence)
-                    && lease.attempts != attempts
-                {
-                    on_outcome(AckOutcome::Unknown);
-                    continue;
-                }
-                on_outcome(match ring.settle(now, options, group, sequence, status, changes) {
-                    AckOutcome::Unknown if status == AckStatus::Completed && attempts.is_none() => {
-                        ring.complete_late(now, options, group, sequence, changes)
-                    }
-                    outcome => outcome,
-                });
-                if !changes.redelivered.is_empty() {
-                    break;
-                }
-            }
-        });
-        self.store.publish_use(now, ring, group);
-        for group in redelivered {
-            self.wake_waiters(event, ring, group);
-        }
-        self.store.arm_shrinking(now, ring);
     }
 
     /// Requeues the messages of an undelivered pop reply and offers them to waiters.
@@ -140,7 +101,7 @@ impl Shard {
                 self.store.with_ring(ring, requeue).redelivered
             };
             for group in redelivered {
-                self.wake_waiters(event, ring, group);
+                delivery::wake_waiters(&mut self.store, event, ring, group);
             }
             self.store.publish_use(event.now, ring, popped.group);
             self.store.publish_oldest(queue);

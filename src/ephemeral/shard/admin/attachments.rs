@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use crate::registry::{Attachment, SharedTenant};
 use crate::shard::event::{Effect, Event};
-use crate::shard::{LOOKUP_ATTEMPTS_MAX, Shard};
+use crate::shard::lookup::{LOOKUP_ATTEMPTS_MAX, REMOVED_REPEATEDLY};
+use crate::shard::{Shard, lookup};
 use queen_types::{MonoTime, RequestError};
 
 impl Shard {
@@ -27,15 +28,16 @@ impl Shard {
                 if self.store.registry.has_moved(tenant.id(), name) {
                     return Err(RequestError::OwnerMoved);
                 }
-                let key = self.find_queue(event, tenant.id(), name).unwrap_or_else(|| {
-                    let shared = self.store.registry.find_or_placeholder(
-                        self.store.settings.shard,
-                        tenant,
-                        name,
-                    );
-                    shared.touch(now);
-                    self.add_new_queue(event, shared)
-                });
+                let key = lookup::find_queue(&mut self.store, event, tenant.id(), name)
+                    .unwrap_or_else(|| {
+                        let shared = self.store.registry.find_or_placeholder(
+                            self.store.settings.shard,
+                            tenant,
+                            name,
+                        );
+                        shared.touch(now);
+                        lookup::add_new_queue(&mut self.store, event, shared)
+                    });
                 // A move since the first check may have missed the queue that was just created.
                 if !self.store.registry.has_moved(tenant.id(), name)
                     && let Some(attachment) = Attachment::new(&self.store.queues[key].shared)
@@ -43,7 +45,7 @@ impl Shard {
                     return Ok(attachment);
                 }
             }
-            Err(Shard::REMOVED_REPEATEDLY)
+            Err(REMOVED_REPEATEDLY)
         };
         let result = attach();
         self.finish_event(event);
@@ -55,10 +57,11 @@ impl Shard {
         let queue = Arc::clone(&attachment);
         drop(attachment);
         let event = &mut Event::new(now, effects);
-        if let Some(key) = self.find_local_queue(event, queue.tenant().id(), queue.name())
+        if let Some(key) =
+            lookup::find_local_queue(&mut self.store, event, queue.tenant().id(), queue.name())
             && self.store.queues[key].shared.is_placeholder()
         {
-            self.remove_queue(event, key);
+            lookup::remove_queue(&mut self.store, event, key);
         }
         self.finish_event(event);
     }

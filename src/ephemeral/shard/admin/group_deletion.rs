@@ -6,9 +6,8 @@
 use std::sync::Arc;
 
 use crate::shard::event::Event;
-use crate::shard::keys::QueueId;
-use crate::shard::{Shard, delivery};
-use crate::types::{Popped, Reply, ShardOp};
+use crate::shard::{Shard, lookup};
+use crate::types::{Reply, ShardOp};
 use queen_types::{RequestId, TenantId};
 
 impl Shard {
@@ -21,7 +20,7 @@ impl Shard {
         queue: &str,
         group: &str,
     ) -> Option<Reply> {
-        let Some(queue) = self.find_queue(event, tenant, queue) else {
+        let Some(queue) = lookup::find_queue(&mut self.store, event, tenant, queue) else {
             return Some(Reply::GroupDeleted { deleted: false });
         };
         let shared = Arc::clone(&self.store.queues[queue].shared);
@@ -32,7 +31,7 @@ impl Shard {
             }
             matches
         }) > 0;
-        self.sync_replaced_groups(event, queue);
+        lookup::sync_replaced_groups(&mut self.store, event, queue);
         self.broadcast_op(
             event,
             request_id,
@@ -40,51 +39,5 @@ impl Shard {
             &ShardOp::Configure,
             Reply::GroupDeleted { deleted },
         )
-    }
-
-    /// Returns the queue of a pop, unless the queue or the group has been deleted since.
-    pub(crate) fn find_group_of(
-        &mut self,
-        event: &mut Event<'_>,
-        popped: &Popped,
-    ) -> Option<QueueId> {
-        let queue = self.find_generation(event, &popped.queue_ref())?;
-        let group = &self.store.queues[queue].groups[popped.group];
-        (!group.is_deleted() && group.shared.serial() == popped.group_serial).then_some(queue)
-    }
-
-    /// Applies group deletions, the reuse of their ids, and changes of scope.
-    pub(crate) fn sync_replaced_groups(&mut self, event: &mut Event<'_>, queue: QueueId) {
-        let local = &mut self.store.queues[queue];
-        let replacements = local.shared.group_replacements();
-        if std::mem::replace(&mut local.group_replacements, replacements) == replacements {
-            return;
-        }
-        let version = local.version;
-        // Listed only once, because thousands of groups can be deleted at once.
-        let mut waiters = None;
-        for (id, new) in local.changed_groups() {
-            let old = &self.store.queues[queue].groups[id];
-            let mut ended = Vec::from_iter(old.waiters.iter().copied());
-            if !new.continues(old) && !old.is_deleted() && old.shared.is_in_use() {
-                let waiters = waiters.get_or_insert_with(|| self.store.waiters_by_group(queue));
-                ended = waiters.remove(&id).unwrap_or_default();
-            }
-            for waiter_id in ended {
-                delivery::reply_empty(&mut self.store, event, waiter_id);
-            }
-            self.store.queues[queue].replace_group(id, new);
-        }
-        if self.store.queues[queue].version == version {
-            return;
-        }
-        self.store.sync_rings(event.now, queue);
-        for id in self.store.queues[queue].groups.ids() {
-            if self.store.queues[queue].groups[id].version > version {
-                self.store.prune_ready_list(queue, id);
-            }
-        }
-        self.store.mark_window_dirty(queue);
-        self.refresh_rings(event, queue);
     }
 }

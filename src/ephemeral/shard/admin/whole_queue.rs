@@ -13,8 +13,8 @@ use hashbrown::HashMap;
 
 use crate::registry::SharedQueue;
 use crate::routing;
-use crate::shard::Shard;
 use crate::shard::event::Event;
+use crate::shard::{Shard, lookup};
 use crate::types::{
     Command, Depth, GroupDepth, QueueRef, Reply, ShardMessage, ShardOp, ShardOpResult,
 };
@@ -107,7 +107,7 @@ impl Shard {
         op: &ShardOp,
     ) -> ShardOpResult {
         // The lookup itself applies new options or a deletion.
-        let known = self.find_local_queue(event, queue.tenant, &queue.name);
+        let known = lookup::find_local_queue(&mut self.store, event, queue.tenant, &queue.name);
         let same_generation =
             known.filter(|&key| self.store.queues[key].shared.generation() == queue.generation);
         let Some(key) = same_generation else {

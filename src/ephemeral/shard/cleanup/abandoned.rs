@@ -17,19 +17,14 @@
 //!
 //! [`AbandonedQueues`]: crate::registry::AbandonedQueues
 
-use std::sync::Arc;
-
-use crate::registry::{Hold, Removal, SharedQueue};
+use crate::registry::{Hold, Removal};
 use crate::shard::event::Event;
-use crate::shard::keys::{QueueId, RingId};
+use crate::shard::keys::RingId;
 use crate::shard::partition::{Cursor, Progress};
-use crate::shard::queue::{LocalQueue, QueueGroup};
-use crate::shard::{Shard, delivery};
+use crate::shard::queue::QueueGroup;
+use crate::shard::{Shard, delivery, lookup};
 use crate::types::Shortage;
-use queen_types::{MonoTime, TenantId, limits};
-
-/// Groups and cursors that do not fit cause a review of all partitions at most this often.
-const ADMISSION_INTERVAL_MS: u64 = 1_000;
+use queen_types::{MonoTime, TenantId};
 
 /// Commands check this often whether memory is short.
 const CHECK_INTERVAL_MS: u64 = 10;
@@ -43,14 +38,6 @@ pub(crate) struct MemoryCheck {
 }
 
 impl Shard {
-    /// Has every shard review the queue's rings, this one at once.
-    pub(crate) fn review_everywhere(&mut self, event: &mut Event<'_>, queue: QueueId) {
-        let local = &self.store.queues[queue];
-        local.shared.request_reload();
-        delivery::send_refresh(&self.store, event, &local.queue_ref(), local.shared.shards());
-        self.reload_options(event, queue);
-    }
-
     /// Makes room for a shortage. What exceeds `steps` continues at the ring's next deadline.
     #[cold]
     pub(crate) fn make_room(
@@ -91,7 +78,7 @@ impl Shard {
         );
         // A group that holds all partitions can only go as a whole.
         if self.store.rings[key].cursors.iter().any(is_deletable) {
-            self.delete_abandoned_groups(event, queue);
+            lookup::delete_abandoned_groups(&mut self.store, event, queue);
             self.store.sync_ring(key);
         }
     }
@@ -132,49 +119,10 @@ impl Shard {
         }
         if has_wildcard {
             delivery::send_refresh(&self.store, event, &local.queue_ref(), local.shared.shards());
-            self.sync_replaced_groups(event, queue);
+            lookup::sync_replaced_groups(&mut self.store, event, queue);
         }
         self.store.apply_queue_changes(key);
         deleted
-    }
-
-    /// Makes room for a group or cursor, and returns whether that has deleted any group yet. Those
-    /// that have to skip first follow at the deadlines of their rings.
-    #[cold]
-    pub(crate) fn make_room_for_cursor(&mut self, event: &mut Event<'_>, queue: QueueId) -> bool {
-        if self.store.queues[queue].partitions.len() >= limits::PARTITIONS_MAX {
-            // Deleting groups would not admit another partition.
-            return false;
-        }
-        let has_deleted = self.delete_abandoned_groups(event, queue);
-        let rules = self.store.cursor_rules(event.now, queue);
-        let LocalQueue { shared, groups, .. } = &self.store.queues[queue];
-        if shared.shortage_at(Shortage::Overhead).after_ms(ADMISSION_INTERVAL_MS) <= event.now
-            && groups.iter().any(|group| !group.is_deleted() && rules.is_abandoned(&group.shared))
-        {
-            shared.report_shortage(event.now, Shortage::Overhead);
-            self.review_everywhere(event, queue);
-        }
-        has_deleted
-    }
-
-    fn delete_abandoned_groups(&mut self, event: &mut Event<'_>, queue: QueueId) -> bool {
-        let (now, rules) = (event.now, self.store.cursor_rules(event.now, queue));
-        let shared = Arc::clone(&self.store.queues[queue].shared);
-        let mut cursors = 0;
-        let deleted = shared.delete_groups(|group| {
-            let is_deletable = rules.is_abandoned(group) && !group.has_stored_deliveries();
-            if is_deletable {
-                cursors += group.cursors(shared.partitions()) as u64;
-            }
-            is_deletable
-        });
-        if deleted > 0 {
-            self.store.registry.abandoned().record(now, Removal::Cursors, cursors, &shared);
-            delivery::send_refresh(&self.store, event, &shared.queue_ref(), shared.shards());
-            self.sync_replaced_groups(event, queue);
-        }
-        deleted > 0
     }
 
     /// Removes some of the tenant's abandoned state if it is short of overhead, or a push of `bytes`
@@ -193,15 +141,8 @@ impl Shard {
             unfinished: changed.is_some().then_some(tenant),
         };
         for queue in changed.iter().flatten() {
-            self.refresh_everywhere(event, queue);
+            lookup::refresh_everywhere(&mut self.store, event, queue);
         }
         changed.is_some()
-    }
-
-    /// Has every shard of the queue apply the changes in the registry, this one at once.
-    pub(crate) fn refresh_everywhere(&mut self, event: &mut Event<'_>, queue: &SharedQueue) {
-        delivery::send_refresh(&self.store, event, &queue.queue_ref(), queue.shards());
-        self.find_local_queue(event, queue.tenant().id(), queue.name());
-        self.store.publish_overhead();
     }
 }

@@ -8,13 +8,11 @@
 //! it. An idle ring first frees its buffers, then is compacted if possible (see `hibernate`), and
 //! is finally *collected* (removed).
 
-use std::sync::Arc;
-
-use crate::shard::event::{Effect, Event, QueueEvent};
+use crate::shard::event::{Effect, Event};
 use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::Progress;
 use crate::shard::store::deadlines::{DeadlineKind, Entry, STALE_STEP_MAX};
-use crate::shard::{Shard, delivery};
+use crate::shard::{Shard, delivery, lookup};
 use crate::types::{Shortage, Tier};
 use queen_types::{MonoTime, limits};
 
@@ -256,7 +254,7 @@ impl Shard {
         let collects = queue.collects;
         let touched = self.store.idle_since(event.now, self.store.queues[key].shared.touched());
         let is_due = collects && self.store.collection_at(touched) <= event.now;
-        if is_due && self.remove_queue(event, key) {
+        if is_due && lookup::remove_queue(&mut self.store, event, key) {
             return;
         }
         let shared = &self.store.queues[key].shared;
@@ -274,22 +272,5 @@ impl Shard {
         if self.store.queues[key].partitions.len() > 0 || !self.store.hibernate(event.now, key) {
             self.store.arm_queue(if is_due { event.now } else { touched }, key);
         }
-    }
-
-    /// Removes a queue from all shards if it has no messages and no waiters. Returns whether it
-    /// did.
-    pub(crate) fn remove_queue(&mut self, event: &mut Event<'_>, key: QueueId) -> bool {
-        let local = &self.store.queues[key];
-        let shared = Arc::clone(&local.shared);
-        let queue_ref = local.queue_ref();
-        if !self.store.registry.collect(&shared) {
-            return false;
-        }
-        if shared.is_attached() && local.home == self.store.settings.shard {
-            event.notify(QueueEvent::Removed(queue_ref.clone()));
-        }
-        self.store.drop_queue(key);
-        delivery::send_refresh(&self.store, event, &queue_ref, shared.shards());
-        true
     }
 }

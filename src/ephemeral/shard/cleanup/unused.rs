@@ -14,9 +14,8 @@ use std::sync::Arc;
 use crate::registry::SharedQueue;
 use crate::routing;
 use crate::shard::event::{Effect, Event};
-use crate::shard::keys::QueueId;
 use crate::shard::store::deadlines::DeadlineKind;
-use crate::shard::{Shard, delivery};
+use crate::shard::{Shard, delivery, lookup};
 use crate::types::{QueueRef, ShardMessage, Tier};
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
 
@@ -24,16 +23,6 @@ impl Shard {
     /// Reports expired declared queues to the registry, so that the catalog deletes their rows.
     pub fn use_catalog(&mut self) {
         self.has_catalog = true;
-    }
-
-    /// Has the home shard start the timer of a new queue, if it needs one.
-    pub(crate) fn watch_new_queue(&mut self, event: &mut Event<'_>, queue: QueueId) {
-        let local = &self.store.queues[queue];
-        if local.home != self.store.settings.shard && local.options.expires_unused() {
-            let message = ShardMessage::Reload(local.queue_ref());
-            event.send(local.home, message);
-        }
-        self.store.update_unused_timer(event.now, queue);
     }
 
     /// Deletes the groups and the queue if they have been unused for long enough; re-arms the
@@ -74,7 +63,7 @@ impl Shard {
         self.store.statistics.groups_expired += expired_groups;
         if expired_groups > 0 {
             delivery::send_refresh(&self.store, event, &queue, shared.shards());
-            self.find_generation(event, &queue);
+            lookup::find_generation(&mut self.store, event, &queue);
         }
         if end <= event.now {
             // Unlike an explicit deletion, this does not wait for the catalog's commit, during
@@ -89,7 +78,7 @@ impl Shard {
 
     /// Handles [`ShardMessage::Reload`].
     pub(crate) fn on_reload(&mut self, event: &mut Event<'_>, queue: &QueueRef) {
-        if let Some(key) = self.find_generation(event, queue) {
+        if let Some(key) = lookup::find_generation(&mut self.store, event, queue) {
             self.store.update_unused_timer(event.now, key);
         }
     }

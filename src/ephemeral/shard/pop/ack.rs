@@ -7,7 +7,7 @@
 use crate::shard::event::{Effect, Event};
 use crate::shard::keys::RingSelector;
 use crate::shard::partition::Ring;
-use crate::shard::{Shard, delivery};
+use crate::shard::{Shard, delivery, lookup};
 use crate::types::{Ack, AckOutcome, AckStatus, IdPrefix, MessageId, Popped, Reply};
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
@@ -20,7 +20,7 @@ impl Shard {
         tenant: TenantId,
         ack: &Ack<'_>,
     ) -> Result<Reply, RequestError> {
-        let queue = self.find_queue(event, tenant, ack.queue.as_str());
+        let queue = lookup::find_queue(&mut self.store, event, tenant, ack.queue.as_str());
         if let Some(queue) = queue {
             self.store.queues[queue].shared.touch(event.now);
             self.store
@@ -75,7 +75,7 @@ impl Shard {
     }
 
     pub(crate) fn requeue_messages(&mut self, event: &mut Event<'_>, popped: Popped) {
-        let Some(queue) = self.find_group_of(event, &popped) else {
+        let Some(queue) = lookup::find_group_of(&mut self.store, event, &popped) else {
             return;
         };
         let selector = RingSelector { queue, ring: None, group: popped.group };

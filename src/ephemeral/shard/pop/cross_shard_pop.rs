@@ -6,7 +6,7 @@ use crate::shard::delivery::cross_shard::next_shard_in;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingSelector, WaiterId};
 use crate::shard::partition::TakeParams;
-use crate::shard::{Shard, delivery};
+use crate::shard::{Shard, delivery, lookup};
 use crate::types::{CrossShardPop, GroupId, Popped, QueueRef, Reply, ShardMessage};
 
 impl Shard {
@@ -17,7 +17,7 @@ impl Shard {
         let mut windowed = false;
         // The queue, if it had messages for which the pop had no room.
         let mut without_room = None;
-        if let Some(queue) = self.find_group_of(event, &pop.popped) {
+        if let Some(queue) = lookup::find_group_of(&mut self.store, event, &pop.popped) {
             self.store.queues[queue].shared.touch(event.now);
             self.store.mark_window_dirty(queue);
             self.take_local(event, queue, &mut pop);
@@ -94,7 +94,7 @@ impl Shard {
         queue: QueueRef,
         group: GroupId,
     ) {
-        let Some(queue) = self.find_generation(event, &queue) else {
+        let Some(queue) = lookup::find_generation(&mut self.store, event, &queue) else {
             return;
         };
         // Re-enable notifications before reading the ready bits, so that none is missed.

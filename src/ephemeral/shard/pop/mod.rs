@@ -8,18 +8,17 @@ mod ack;
 mod cancel;
 mod cross_shard_pop;
 
-use std::sync::Arc;
-
-use crate::registry::{CURSOR_BYTES, GroupScope, Hold, PopMode};
+use crate::registry::{Hold, PopMode};
 use crate::shard::delivery::cross_shard::Requester;
 use crate::shard::event::Event;
-use crate::shard::keys::{QueueId, RingSelector};
-use crate::shard::partition::{Cursor, TakeParams};
+use crate::shard::keys::RingSelector;
+use crate::shard::lookup::{LOOKUP_ATTEMPTS_MAX, REMOVED_REPEATEDLY};
+use crate::shard::partition::TakeParams;
 use crate::shard::queue::LocalQueue;
 use crate::shard::store::overhead::WAITER_BYTES;
 use crate::shard::store::waiters::Waiter;
-use crate::shard::{LOOKUP_ATTEMPTS_MAX, Shard, delivery};
-use crate::types::{GroupId, Pop, Popped, Reply};
+use crate::shard::{Shard, delivery, lookup};
+use crate::types::{Pop, Popped, Reply};
 use queen_types::{RequestError, RequestId, TenantId};
 
 /// Half of the shortest idle time. A group that has popped more recently cannot be abandoned.
@@ -49,14 +48,15 @@ impl Shard {
         let queue = pop.queue.as_str();
         let group = pop.group.as_str();
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
-            let selector = self.resolve(event, tenant, queue, group, partition)?;
+            let selector =
+                lookup::resolve(&mut self.store, event, tenant, queue, group, partition)?;
             match self.pop_from(event, request_id, selector, pop) {
                 PopAttempt::Done(reply) => return Ok(Some(reply)),
                 PopAttempt::Deferred => return Ok(None),
                 PopAttempt::Removed => {}
             }
         }
-        Err(Shard::REMOVED_REPEATEDLY)
+        Err(REMOVED_REPEATEDLY)
     }
 
     /// Takes messages, parks the pop, or sends it to another shard.
@@ -174,119 +174,12 @@ impl Shard {
         PopAttempt::Deferred
     }
 
-    /// Resolves the queue, group and ring of a pop, creating any that are missing.
-    pub(crate) fn resolve(
-        &mut self,
-        event: &mut Event<'_>,
-        tenant: TenantId,
-        name: &str,
-        group: &str,
-        partition: Option<&str>,
-    ) -> Result<RingSelector, RequestError> {
-        let existing = self.find_promoted_queue(event, tenant, name);
-        let queue = match existing {
-            Some(queue) => queue,
-            None => self.find_or_create_queue(event, tenant, name)?,
-        };
-        let mut selector = self.resolve_in_queue(event, queue, group, partition);
-        if selector.is_err() && self.make_room_for_cursor(event, queue) {
-            selector = self.resolve_in_queue(event, queue, group, partition);
-        }
-        // A rejected pop must not leave a new queue behind.
-        if selector.is_err() && existing.is_none() {
-            self.remove_queue(event, queue);
-        }
-        selector.map_err(|err| self.store.name_holder(tenant, name, err))
-    }
-
-    fn resolve_in_queue(
-        &mut self,
-        event: &mut Event<'_>,
-        queue: QueueId,
-        group: &str,
-        partition: Option<&str>,
-    ) -> Result<RingSelector, RequestError> {
-        let known = partition.and_then(|partition| self.store.find_ring(queue, partition));
-        let local = &self.store.queues[queue];
-        let has_hold = |&group: &GroupId| match known {
-            Some(ring) => self.store.rings[ring].cursors.find(group).is_some_and(Cursor::is_named),
-            None => partition.is_none() && local.groups[group].holds_all(),
-        };
-        if let Some(group) = local.group(group).filter(has_hold) {
-            return Ok(RingSelector { queue, ring: known, group });
-        }
-
-        if partition.is_some() && known.is_none() {
-            self.store.check_partition_fits(queue)?;
-        }
-        let group = self.add_hold(event, queue, group, Hold::of(partition))?;
-        let create = |partition| {
-            known.unwrap_or_else(|| self.store.create_ring(event.now, queue, partition))
-        };
-        let ring = partition.map(create);
-        if let Some(ring) = ring {
-            let added = self.store.with_ring(ring, |ring, _| {
-                let before = ring.cursors.len();
-                ring.add_cursor(group);
-                ring.cursors[group].named_at = event.now;
-                ring.cursors[group].has_gap |= ring.cursors.len() > before;
-                ring.cursors.len() - before
-            });
-            self.store.registry.update_cursors(0, added.value);
-            self.store.review_cursors(event.now, ring);
-            self.store.arm_ring(event.now, ring);
-        }
-        Ok(RingSelector { queue, ring, group })
-    }
-
-    /// Gives a group a hold that it does not have, and returns its id. Creates the group if it is new.
-    #[cold]
-    fn add_hold(
-        &mut self,
-        event: &mut Event<'_>,
-        queue: QueueId,
-        name: &str,
-        hold: Hold,
-    ) -> Result<GroupId, RequestError> {
-        let local = &self.store.queues[queue];
-        if !local.group(name).is_some_and(|group| local.groups[group].holds_all()) {
-            let cursors = if hold == Hold::All { local.shared.partitions() } else { 1 };
-            self.store.check_cursors_fit(local, cursors as usize)?;
-            // The first group is always admitted, so that a full broker can be drained.
-            if local.groups.iter().any(|group| !group.is_deleted() && &**group.name() != name) {
-                self.store.check_cursor_limit(local, cursors)?;
-                local.shared.tenant().overhead().check_storage(cursors as i64 * CURSOR_BYTES)?;
-            }
-        }
-        let (id, shared) = local.shared.add_hold(event.now, name, hold)?;
-        if hold == Hold::All && (local.has_window() || local.shared.group_replacements() > 0) {
-            // The group's window needs message counts from the other shards. They also apply a
-            // replacement only at a lookup, and until then would not count expiries for the group.
-            delivery::send_refresh(&self.store, event, &local.queue_ref(), local.shared.shards());
-        }
-        // Rings schedule the expiry of a group's cursors only once it names a partition.
-        let starts_expiry = local.options.group_expires_ms.is_some()
-            && (shared.scope(), shared.named_partitions()) == (GroupScope::All, 1);
-        self.sync_replaced_groups(event, queue);
-        self.store.sync_queue_groups(queue);
-        if starts_expiry {
-            self.review_everywhere(event, queue);
-        }
-        let group = &self.store.queues[queue].groups[id];
-        let has_hold = if hold == Hold::All { group.holds_all() } else { !group.is_deleted() };
-        (has_hold && Arc::ptr_eq(&group.shared, &shared)).then_some(id).ok_or(
-            RequestError::Overloaded {
-                text: "the group was deleted during the request; retry shortly",
-            },
-        )
-    }
-
     /// Gives a wildcard pop a gap if its group has dormant cursors, and has all shards wake them.
     fn assume_dormant_losses(&mut self, event: &mut Event<'_>, selector: RingSelector) {
         let losses = &self.store.queues[selector.queue].groups[selector.group].shared.losses;
         if losses.take_incomplete() {
             losses.set_gap();
-            self.review_everywhere(event, selector.queue);
+            lookup::review_everywhere(&mut self.store, event, selector.queue);
         }
     }
 

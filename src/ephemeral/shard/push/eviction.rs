@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::capacity::EXTRA_REMOVAL_STEPS;
-use crate::shard::Shard;
 use crate::shard::cleanup::expiry::SLICE_INTERVAL_MS;
 use crate::shard::event::Event;
 use crate::shard::keys::QueueId;
 use crate::shard::store::deadlines::{DeadlineKind, Deadlines};
 use crate::shard::store::rings::RingOutcome;
+use crate::shard::{Shard, lookup};
 use crate::types::{
     Amount, EvictionTurn, Overdraft, Policy, PushStamp, Reply, ShardMessage, StoredPush,
 };
@@ -93,7 +93,7 @@ impl Shard {
 
     pub(crate) fn take_eviction_turn(&mut self, event: &mut Event<'_>, mut turn: EvictionTurn) {
         let now = event.now;
-        let queue = self.find_generation(event, &turn.overdraft.queue);
+        let queue = lookup::find_generation(&mut self.store, event, &turn.overdraft.queue);
         let Some(queue) = queue.filter(|&it| self.store.options(it).policy == Policy::DropOldest)
         else {
             turn.overdraft.end_turn(now, Amount::default, |push| reply(event, push));

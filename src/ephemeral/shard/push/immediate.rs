@@ -16,7 +16,7 @@ use std::sync::Arc;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingSelector};
 use crate::shard::partition::TakeParams;
-use crate::shard::{Shard, delivery};
+use crate::shard::{Shard, delivery, lookup};
 use crate::types::{AckStatus, Amount, Delivered, MessageTtl, Popped, Push, Reply, ShardMessage};
 use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, limits};
 
@@ -85,7 +85,7 @@ impl Shard {
     /// Gives offered messages to the wildcard pops that were parked before they were pushed.
     pub(crate) fn on_offer(&mut self, event: &mut Event<'_>, from: u16, mut offer: Popped) {
         let mut consumed = Vec::new();
-        let queue = self.find_group_of(event, &offer);
+        let queue = lookup::find_group_of(&mut self.store, event, &offer);
         let mut messages = std::mem::take(&mut offer.messages).into_iter();
         while let Some(queue) = queue
             && let Some(newest) = messages.as_slice().last()
@@ -133,7 +133,7 @@ impl Shard {
         consumed: &[(Arc<str>, u64)],
         unused: Popped,
     ) {
-        let queue = self.find_group_of(event, &unused);
+        let queue = lookup::find_group_of(&mut self.store, event, &unused);
         for (partition, sequence) in consumed {
             if let Some(ring) =
                 queue.and_then(|queue| self.store.find_ring_of(queue, partition, unused.group))

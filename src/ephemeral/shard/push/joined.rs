@@ -6,8 +6,8 @@
 
 use super::PushOutcome;
 use super::capacity::CapacityRequest;
-use crate::shard::Shard;
 use crate::shard::event::Event;
+use crate::shard::{Shard, lookup};
 use crate::types::{Policy, Push, Reply};
 use queen_types::{DEADLINE_RESOLUTION_MS, RequestId, TenantId};
 
@@ -80,7 +80,7 @@ impl Shard {
         name: &str,
         needed: &CapacityRequest,
     ) -> bool {
-        let Some(queue) = self.find_promoted_queue(event, tenant, name) else {
+        let Some(queue) = lookup::find_promoted_queue(&mut self.store, event, tenant, name) else {
             return false;
         };
         let options = self.store.options(queue);

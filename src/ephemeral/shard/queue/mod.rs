@@ -2,7 +2,6 @@
 
 pub(super) mod depth;
 pub(super) mod expiry_period;
-mod lifecycle;
 pub(super) mod name_index;
 mod partition_map;
 mod pollers;

@@ -8,10 +8,10 @@
 //! Commands call [`Shard::reclaim`] before they use more memory. `Shard::run_due` continues its work,
 //! and repeats it while the pressure lasts, because queues also become empty when their messages expire.
 
-use crate::shard::Shard;
 use crate::shard::event::{Effect, Event};
 use crate::shard::store::candidates::CandidateId;
 use crate::shard::store::sweeps::RING_VISIT_STEPS;
+use crate::shard::{Shard, lookup};
 use crate::types::ShardMessage;
 use queen_types::{MonoTime, TenantId, limits};
 
@@ -51,11 +51,18 @@ impl Shard {
             // Looking up a queue would end its hibernation, so that comes last.
             if let Some((id, queue)) = self.store.reclaimer.step(event.now, &self.store.rings)
                 && (matches!(id, CandidateId::Partition(_)) || queue.is_disposable())
-                && let Some(key) = self.find_local_queue(event, queue.tenant().id(), queue.name())
+                && let Some(key) = lookup::find_local_queue(
+                    &mut self.store,
+                    event,
+                    queue.tenant().id(),
+                    queue.name(),
+                )
                 && self.store.queues[key].shared.generation() == queue.generation()
             {
                 match id {
-                    CandidateId::Queue { .. } => _ = self.remove_queue(event, key),
+                    CandidateId::Queue { .. } => {
+                        _ = lookup::remove_queue(&mut self.store, event, key)
+                    }
                     CandidateId::Partition(ring) => {
                         self.store.reclaim_ring(event.now, ring, &mut steps)
                     }

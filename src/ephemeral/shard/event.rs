@@ -13,6 +13,10 @@ use crate::types::{Publish, QueueRef, Reply, ShardMessage};
 use queen_types::limits::EXPIRE_STEP_MAX;
 use queen_types::{MonoTime, RequestId, TenantId};
 
+/// The pause after expiry has reached the work limit of one event. Without it, every request would
+/// have to wait for that much expiry.
+pub(crate) const SLICE_INTERVAL_MS: u64 = 1;
+
 /// An action for the event loop to perform on behalf of the shard.
 #[derive(Debug)]
 pub enum Effect {

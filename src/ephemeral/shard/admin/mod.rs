@@ -9,7 +9,9 @@
 
 mod attachments;
 mod group_deletion;
+pub(super) mod policies;
 mod sweep;
+mod unused;
 pub(super) mod whole_queue;
 
 use std::sync::Arc;

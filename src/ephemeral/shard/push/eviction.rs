@@ -13,8 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::capacity::EXTRA_REMOVAL_STEPS;
-use crate::shard::cleanup::expiry::SLICE_INTERVAL_MS;
-use crate::shard::event::Event;
+use crate::shard::event::{Event, SLICE_INTERVAL_MS};
 use crate::shard::keys::QueueId;
 use crate::shard::store::deadlines::{DeadlineKind, Deadlines};
 use crate::shard::store::rings::RingOutcome;

@@ -84,7 +84,7 @@ impl Shard {
     }
 
     /// Deletes the ring's cursors that have been unused for `groupExpiresMs`.
-    pub(super) fn expire_cursors(&mut self, event: &mut Event<'_>, key: RingId) {
+    pub(crate) fn expire_cursors(&mut self, event: &mut Event<'_>, key: RingId) {
         let (now, queue) = (event.now, self.store.rings[key].queue);
         if self.store.options(queue).group_expires_ms.is_some() {
             let rules = self.store.cursor_rules(now, queue);
@@ -146,3 +146,6 @@ impl Shard {
         changed.is_some()
     }
 }
+
+#[cfg(test)]
+mod tests;

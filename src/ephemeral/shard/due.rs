@@ -1,24 +1,16 @@
 //! Time-driven work: lease and TTL expiry, long-poll timeouts, and cleanup of idle rings
 //! (partitions) and queues.
 //!
-//! The event loop calls [`Shard::run_due`] at `Shard::next_deadline`. Commands and messages from
-//! other shards also process due deadlines first.
-//!
-//! A ring has a single deadline, the earliest of its pending events; to *arm* a ring is to schedule
-//! it. An idle ring first frees its buffers, then is compacted if possible (see `hibernate`), and
-//! is finally *collected* (removed).
+//! The event loop calls [`Shard::run_due`] at [`Shard::next_deadline`]. Commands and messages from
+//! other shards also process due deadlines first. `store::schedule` sets those of rings and queues.
 
-use crate::shard::event::{Effect, Event};
+use crate::shard::event::{Effect, Event, SLICE_INTERVAL_MS};
 use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::Progress;
 use crate::shard::store::deadlines::{DeadlineKind, Entry, STALE_STEP_MAX};
 use crate::shard::{Shard, delivery, lookup};
 use crate::types::{Shortage, Tier};
 use queen_types::{MonoTime, limits};
-
-/// The pause after expiry has reached the work limit of one event. Without it, every request would
-/// have to wait for that much expiry.
-pub(crate) const SLICE_INTERVAL_MS: u64 = 1;
 
 impl Shard {
     /// Processes a bounded amount of due work. If more remains, [`Shard::next_deadline`] says when
@@ -272,5 +264,22 @@ impl Shard {
         if self.store.queues[key].partitions.len() > 0 || !self.store.hibernate(event.now, key) {
             self.store.arm_queue(if is_due { event.now } else { touched }, key);
         }
+    }
+
+    /// The time at which [`Shard::run_due`] should next be called.
+    pub fn next_deadline(&self) -> Option<MonoTime> {
+        if !self.rematches.is_empty()
+            || !self.store.sweeps.is_empty()
+            || !self.store.moves.pending.is_empty()
+            || !self.store.garbage.is_empty()
+            || self.store.reclaimer.has_work()
+        {
+            return Some(MonoTime::ZERO);
+        }
+        let deadline = self.store.deadlines.next().map(|at| at.max(self.paused_until));
+        let others =
+            self.store.changed_queues.publish_at.into_iter().chain(self.store.reclaimer.repeat_at);
+        let memory_check = self.memory_check.unfinished.map(|_| self.memory_check.next_at);
+        deadline.into_iter().chain(others).chain(memory_check).min()
     }
 }

@@ -8,6 +8,7 @@ use crate::shard::event::{Effect, Event, SLICE_INTERVAL_MS};
 use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::Progress;
 use crate::shard::store::deadlines::{DeadlineKind, Entry, STALE_STEP_MAX};
+use crate::shard::store::kept::is_kept_when_idle;
 use crate::shard::{Shard, delivery, lookup};
 use crate::types::{Shortage, Tier};
 use queen_types::{MonoTime, limits};
@@ -26,7 +27,7 @@ impl Shard {
         {
             self.free_memory(event, tenant, 0);
         }
-        self.store.publish_due_traffic(now);
+        self.store.traffic().flush_due(now);
         self.store.garbage.free(limits::EXPIRE_STEP_MAX);
         self.run_deadlines_if_due(event);
         self.finish_event(event);
@@ -142,10 +143,16 @@ impl Shard {
         }
         let ring = &self.store.rings[key];
         let touched = ring.touched;
-        if self.store.collection_at(self.store.idle_since(event.now, touched)) <= event.now
+        if self.store.settings.collection_at(self.store.idle_since(event.now, touched)) <= event.now
             && ring.is_idle()
         {
-            if !self.store.is_kept_when_idle(event.now, key) {
+            let rules = self.store.cursor_rules(event.now, queue);
+            if !is_kept_when_idle(
+                event.now,
+                rules,
+                &self.store.queues[queue],
+                &self.store.rings[key],
+            ) {
                 self.store.collect_ring(event.now, key);
                 return Progress::Finished;
             }
@@ -154,7 +161,7 @@ impl Shard {
                 self.store.rings[key].touched = event.now;
             }
         }
-        if self.store.shrink_at(touched) <= event.now
+        if self.store.settings.shrink_at(touched) <= event.now
             && self.store.rings[key].can_shrink()
             && self.store.with_ring(key, |ring, _| ring.shrink(steps)).value == Progress::OutOfSteps
         {
@@ -196,7 +203,7 @@ impl Shard {
                 waiter.map(|(_, waiter)| waiter.deadline)
             }
             DeadlineKind::Unused(generation) => {
-                self.store.unused_timers.get(&generation).map(|timer| timer.armed)
+                self.store.unused_timers.by_generation.get(&generation).map(|timer| timer.armed)
             }
             DeadlineKind::BlockedPush(token) => self.blocked.retry_at(token),
             DeadlineKind::Eviction(generation) => self.evictions.due_at(generation),
@@ -224,7 +231,9 @@ impl Shard {
     #[inline]
     pub(crate) fn compact_deadlines(&mut self) {
         let tables = self.store.rings.len() + self.store.queues.len() + self.store.hibernated.len();
-        let timers = self.blocked.len() + self.evictions.len() + self.store.unused_timers.len();
+        let timers = self.blocked.len()
+            + self.evictions.len()
+            + self.store.unused_timers.by_generation.len();
         let max_current = tables + 2 * self.store.waiters.len() + timers;
         if self.store.deadlines.is_mostly_stale(max_current) {
             let mut deadlines = std::mem::take(&mut self.store.deadlines);
@@ -245,17 +254,20 @@ impl Shard {
         queue.collects &= queue.shared.configuration().tier != Tier::Declared;
         let collects = queue.collects;
         let touched = self.store.idle_since(event.now, self.store.queues[key].shared.touched());
-        let is_due = collects && self.store.collection_at(touched) <= event.now;
+        let is_due = collects && self.store.settings.collection_at(touched) <= event.now;
         if is_due && lookup::remove_queue(&mut self.store, event, key) {
             return;
         }
         let shared = &self.store.queues[key].shared;
         let shortage_at = shared.shortage_at(Shortage::Payload);
         // Examining a listed queue can cause this deadline, which must not list it again at once.
-        let is_examined = self.store.collection_at(shortage_at) > event.now
-            && shortage_at >= self.store.collection_at(touched);
+        let is_examined = self.store.settings.collection_at(shortage_at) > event.now
+            && shortage_at >= self.store.settings.collection_at(touched);
         if is_due && !is_examined && shared.length() > 0 {
-            self.store.registry.abandoned().insert(self.store.collection_at(touched), shared);
+            self.store
+                .registry
+                .abandoned()
+                .insert(self.store.settings.collection_at(touched), shared);
             // With tenancy, only a push makes room.
             if !self.store.overhead.has_tenancy {
                 self.memory_check.unfinished = Some(shared.tenant().id());

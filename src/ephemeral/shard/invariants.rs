@@ -102,7 +102,7 @@ impl Shard {
         let mut armed = self.store.rings.len()
             + self.blocked.len()
             + self.evictions.len()
-            + self.store.unused_timers.len();
+            + self.store.unused_timers.by_generation.len();
         let queues = self.store.queues.iter();
         armed += queues.filter(|(_, queue)| queue.armed.is_some()).count();
         let hibernated = self.store.hibernated.iter();

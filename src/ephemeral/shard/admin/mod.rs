@@ -119,7 +119,8 @@ impl Shard {
         let Some(queue) = lookup::find_listed_queue(&mut self.store, event, tenant, name) else {
             return Err(RequestError::QueueNotFound { queue: name.into() });
         };
-        let charge = self.store.reserve_depth(request_id.peer(), queue)?;
+        let charge =
+            self.store.responses.reserve_depth(request_id.peer(), &self.store.queues[queue])?;
         let depth = Depth { charge, ..self.local_depth(event, queue, group_filter) };
         let shared = Arc::clone(&self.store.queues[queue].shared);
         let op = ShardOp::Depth { group: group_filter.map(Arc::from), cancel_at: Arc::default() };

@@ -41,7 +41,11 @@ impl Shard {
     /// Handles [`ShardMessage::Reload`].
     pub(crate) fn on_reload(&mut self, event: &mut Event<'_>, queue: &QueueRef) {
         if let Some(key) = lookup::find_generation(&mut self.store, event, queue) {
-            self.store.update_unused_timer(event.now, key);
+            self.store.unused_timers.update(
+                event.now,
+                &self.store.queues[key],
+                &mut self.store.deadlines,
+            );
         }
     }
 }

@@ -1,12 +1,6 @@
-//! Visits all rings (partitions) of a queue in bounded slices, so that other requests can run in
-//! between.
+//! Runs the sweeps in `store::sweeps`, which visit all rings (partitions) of a large queue.
 //!
-//! [`Store::rings_to_update_now`] starts a sweep, and `Shard::run_due` runs one slice per call.
-//!
-//! A reset, a gap, a new TTL, or a new or deleted group takes effect at once, by incrementing
-//! `LocalQueue::version`. [`Store::sync_ring`] applies it to a ring before that ring is next used,
-//! and a *sweep* visits the remaining ones. Sweeps also measure depth and free deleted queues. A
-//! whole-queue command replies after its sweep. Small queues are updated at once, without a sweep.
+//! `Shard::run_due` runs one slice per call. A whole-queue command replies after its sweep.
 
 use std::sync::Arc;
 
@@ -100,7 +94,7 @@ impl Shard {
         match task {
             Task::Update(version) => {
                 local.swept_version = version;
-                self.store.republish_ready_bits(queue);
+                self.store.ready_lists().republish_ready_bits(queue);
                 self.store.publish_oldest(queue);
             }
             Task::Measure { scan, shard, token, .. } => {

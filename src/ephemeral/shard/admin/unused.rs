@@ -22,7 +22,8 @@ impl Shard {
     /// Deletes the groups and the queue if they have been unused for long enough; re-arms the
     /// timer.
     pub(crate) fn on_unused_deadline(&mut self, event: &mut Event<'_>, generation: u64) {
-        let timer = self.store.unused_timers.get_mut(&generation).expect("timer is armed");
+        let timer =
+            self.store.unused_timers.by_generation.get_mut(&generation).expect("timer is armed");
         let shared = Arc::clone(&timer.shared);
         // Time during which consumers could not reach the queue does not count as idle.
         let is_here =
@@ -49,7 +50,7 @@ impl Shard {
         let end = timer.queue.end(if is_in_use { event.now } else { last_use });
         timer.armed = next.min(end).max(event.now.after_ms(self.store.settings.ttl_tick_ms));
         if timer.armed == MonoTime::NEVER {
-            self.store.stop_unused_timer(generation);
+            self.store.unused_timers.stop(generation);
         } else {
             self.store.deadlines.insert(timer.armed, DeadlineKind::Unused(generation));
         }

@@ -77,7 +77,7 @@ impl Shard {
         let is_deferred =
             self.store.sweeps.defer(shared.generation(), op, self.store.settings.shard, token);
         if others == 0 && !is_deferred {
-            return Some(self.store.fit_response_budget(
+            return Some(self.store.responses.fit_depth(
                 shared.tenant().id(),
                 request_id.peer(),
                 reply,
@@ -192,7 +192,7 @@ impl Shard {
             }
             event.reply(
                 pending.request_id,
-                self.store.fit_response_budget(
+                self.store.responses.fit_depth(
                     pending.shared.tenant().id(),
                     pending.request_id.peer(),
                     pending.reply,

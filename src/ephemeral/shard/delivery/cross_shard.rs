@@ -47,7 +47,7 @@ pub(crate) fn start_cross_shard_pop(
     requester: Requester,
 ) -> Option<Reply> {
     // This shard does not learn the result, but a ready shard almost always has messages.
-    store.record_poller(event.now, selector.queue, requester.request_id, take, true);
+    store.traffic().record_poller(event.now, selector.queue, requester.request_id, take, true);
     let this_shard = store.settings.shard;
     let mut shards = ready_mask;
     let group = &mut store.queues[selector.queue].groups[selector.group];

@@ -16,12 +16,12 @@ pub(crate) fn send_refresh(store: &Store, event: &mut Event<'_>, queue: &QueueRe
 
 /// Sends the scheduled `Ready` notifications for groups that still have messages or a gap.
 pub(crate) fn send_ready_notifications(store: &mut Store, event: &mut Event<'_>) {
-    for (queue, generation, group) in std::mem::take(&mut store.ready_notifications) {
+    for (queue, generation, group) in std::mem::take(&mut store.notifications.ready) {
         let Some(local) = store.queues.get(queue) else {
             continue;
         };
         if local.shared.generation() == generation
-            && (store.prune_ready_list(queue, group)
+            && (store.ready_lists().prune_ready_list(queue, group)
                 || store.queues[queue].groups[group].shared.losses.has_new_gap())
         {
             notify_home(store, queue, group, event.effects);
@@ -31,7 +31,7 @@ pub(crate) fn send_ready_notifications(store: &mut Store, event: &mut Event<'_>)
 
 /// Publishes the available message counts of dirty queues and notifies their home shards.
 pub(crate) fn publish_window_counts(store: &mut Store, effects: &mut Vec<Effect>) {
-    for (queue, generation) in std::mem::take(&mut store.dirty_windows) {
+    for (queue, generation) in std::mem::take(&mut store.notifications.dirty_windows) {
         let known = store.queues.get_mut(queue);
         let Some(local) = known.filter(|local| local.shared.generation() == generation) else {
             continue;

@@ -7,7 +7,6 @@ use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingSelector, WaiterId};
 use crate::shard::partition::{ResponseSize, TakeLimits, TakeParams};
 use crate::shard::store::Store;
-use crate::shard::store::responses::response_bytes;
 use crate::types::Delivered;
 
 /// The cost of a ring that has nothing to deliver, in the unit of [`limits::EXPIRE_STEP_MAX`].
@@ -29,12 +28,12 @@ pub(crate) fn take_batch(
             take_from_ring(store, event, ring, take, &mut delivered);
             if store.settings.shards > 1 {
                 // Clear a stale ready bit now, or it would cost a wildcard pop an extra hop.
-                store.prune_ready_list(selector.queue, selector.group);
+                store.ready_lists().prune_ready_list(selector.queue, selector.group);
             }
         }
         None => take_round_robin(store, event, selector.queue, take, waiter, &mut delivered),
     }
-    store.count_popped(event.now, selector.queue, &delivered);
+    store.traffic().count_popped(event.now, selector.queue, &delivered);
     delivered
 }
 
@@ -46,10 +45,8 @@ pub(crate) fn begin_take(
     take: TakeParams,
     taken: &[Delivered],
 ) {
-    let taken_bytes = response_bytes(taken);
-    event.response_size = ResponseSize::new(
-        store.response_budget(queue).allowed_bytes_for(take.peer).saturating_sub(taken_bytes),
-    );
+    let allowed_bytes = store.responses.allowed_bytes(&store.queues[queue], take.peer, taken);
+    event.response_size = ResponseSize::new(allowed_bytes);
 }
 
 /// Leaves no room in the response if no more messages may be leased. A check on arrival is not
@@ -118,7 +115,7 @@ pub(crate) fn take_round_robin(
         }
         let state = &mut store.queues[queue].groups[group];
         let entry = state.ready.pop_front().expect("a visit per entry");
-        let Some(ring) = store.resolve_ring(entry) else {
+        let Some(ring) = store.rings.resolve(entry) else {
             let state = &mut store.queues[queue].groups[group];
             state.stale = state.stale.saturating_sub(1);
             continue;
@@ -131,11 +128,11 @@ pub(crate) fn take_round_robin(
             }
         }
         store.rings[ring].cursors[group].ready = false;
-        store.mark_ready(ring, take.group);
+        store.ready_lists().mark_ready(ring, take.group);
     }
     let state = &store.queues[queue].groups[group];
     if state.ready.is_empty() {
-        store.clear_ready_bit(queue, take.group);
+        store.ready_lists().clear_ready_bit(queue, take.group);
     }
 }
 

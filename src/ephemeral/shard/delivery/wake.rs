@@ -55,7 +55,7 @@ pub(crate) fn wake_on_all_rings(
         if ready.len() > store.waiters.len().max(SHORT_READY_LIST) {
             has_wildcard = wake_each_waiter(store, event, queue, group);
         } else {
-            let rings = ready.iter().filter_map(|&entry| store.resolve_ring(entry));
+            let rings = ready.iter().filter_map(|&entry| store.rings.resolve(entry));
             for ring in Vec::from_iter(rings) {
                 has_wildcard |= wake_on_ring(store, event, ring, group);
             }
@@ -136,7 +136,7 @@ fn try_wake(store: &mut Store, event: &mut Event<'_>, waiter_id: WaiterId) -> Wa
     }
     let messages = take_batch(store, event, selector, take, Some(waiter_id));
     let windowed = store.queues[selector.queue].has_window();
-    let owners = if windowed { store.ready_remote_shards(selector) } else { 0 };
+    let owners = if windowed { store.ready_lists().ready_remote_shards(selector) } else { 0 };
     if messages.is_empty() && owners == 0 && !event.response_size.is_full {
         retry_if_interrupted(store, event, waiter_id);
         return WakeAttempt::StillParked;
@@ -147,7 +147,7 @@ fn try_wake(store: &mut Store, event: &mut Event<'_>, waiter_id: WaiterId) -> Wa
         event.spend_pop_steps(RESPONSE_STEPS + messages.len() / DELIVERIES_PER_STEP);
     }
     let waiter = store.unpark(event.now, waiter_id).expect("waiter is parked");
-    store.record_poller(event.now, selector.queue, waiter.request_id, take, true);
+    store.traffic().record_poller(event.now, selector.queue, waiter.request_id, take, true);
     let requester = Requester {
         request_id: waiter.request_id,
         waits: waiter.waits && waiter.deadline > event.now,
@@ -199,7 +199,7 @@ pub(crate) fn time_out(store: &mut Store, event: &mut Event<'_>, waiter_id: Wait
         return;
     }
     let requester = Requester { request_id: waiter.request_id, waits: false, first: None };
-    let owners = store.ready_remote_shards(selector);
+    let owners = store.ready_lists().ready_remote_shards(selector);
     reply_or_send_on(store, event, selector, take, messages, owners, requester);
     wake_after(store, event, &waiter);
 }

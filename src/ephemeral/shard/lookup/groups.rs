@@ -11,6 +11,7 @@ use crate::shard::keys::{QueueId, RingSelector};
 use crate::shard::partition::Cursor;
 use crate::shard::queue::LocalQueue;
 use crate::shard::store::Store;
+use crate::shard::store::partition_limit::{check_cursor_limit, name_holder};
 use crate::types::{GroupId, Popped, Shortage};
 use queen_types::{RequestError, TenantId, limits};
 
@@ -39,7 +40,7 @@ pub(crate) fn resolve(
     if selector.is_err() && existing.is_none() {
         remove_queue(store, event, queue);
     }
-    selector.map_err(|err| store.name_holder(tenant, name, err))
+    selector.map_err(|err| name_holder(&store.registry, tenant, name, err))
 }
 
 fn resolve_in_queue(
@@ -96,7 +97,7 @@ fn add_hold(
         store.check_cursors_fit(local, cursors as usize)?;
         // The first group is always admitted, so that a full broker can be drained.
         if local.groups.iter().any(|group| !group.is_deleted() && &**group.name() != name) {
-            store.check_cursor_limit(local, cursors)?;
+            check_cursor_limit(local, store.settings.shards, cursors)?;
             local.shared.tenant().overhead().check_storage(cursors as i64 * CURSOR_BYTES)?;
         }
     }

@@ -118,7 +118,7 @@ fn watch_new_queue(store: &mut Store, event: &mut Event<'_>, queue: QueueId) {
         let message = ShardMessage::Reload(local.queue_ref());
         event.send(local.home, message);
     }
-    store.update_unused_timer(event.now, queue);
+    store.unused_timers.update(event.now, &store.queues[queue], &mut store.deadlines);
 }
 
 /// Removes a queue from all shards if it has no messages and no waiters. Returns whether it

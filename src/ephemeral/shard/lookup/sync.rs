@@ -46,7 +46,7 @@ pub(super) fn sync_queue(
 pub(crate) fn refresh_everywhere(store: &mut Store, event: &mut Event<'_>, queue: &SharedQueue) {
     delivery::send_refresh(store, event, &queue.queue_ref(), queue.shards());
     find_local_queue(store, event, queue.tenant().id(), queue.name());
-    store.publish_overhead();
+    store.overhead.flush(&store.registry);
 }
 
 /// Has every shard review the queue's rings, this one at once.
@@ -91,11 +91,11 @@ pub(crate) fn reload_options(store: &mut Store, event: &mut Event<'_>, queue: Qu
         refresh_rings(store, event, queue);
     }
     store.sync_rings(event.now, queue);
-    store.update_unused_timer(event.now, queue);
+    store.unused_timers.update(event.now, &store.queues[queue], &mut store.deadlines);
     store.publish_oldest(queue);
     // Always republish: pops may have parked under intermediate options that this shard never
     // saw.
-    store.republish_ready_bits(queue);
+    store.ready_lists().republish_ready_bits(queue);
     if after.window_buffer != before.window_buffer {
         delivery::reopen_windows(store, event, queue);
     }
@@ -139,10 +139,10 @@ pub(crate) fn sync_replaced_groups(store: &mut Store, event: &mut Event<'_>, que
     store.sync_rings(event.now, queue);
     for id in store.queues[queue].groups.ids() {
         if store.queues[queue].groups[id].version > version {
-            store.prune_ready_list(queue, id);
+            store.ready_lists().prune_ready_list(queue, id);
         }
     }
-    store.mark_window_dirty(queue);
+    store.ready_lists().mark_window_dirty(queue);
     refresh_rings(store, event, queue);
 }
 
@@ -205,7 +205,7 @@ fn wake_reparked(
     waiter_id: WaiterId,
 ) {
     let windowed = store.queues[selector.queue].has_window();
-    let ready_mask = store.ready_remote_shards(selector);
+    let ready_mask = store.ready_lists().ready_remote_shards(selector);
     if !windowed && ready_mask != 0 {
         delivery::resume_across_shards(store, event, waiter_id, ready_mask, None);
     } else {

@@ -24,7 +24,8 @@ impl Shard {
         if let Some(queue) = queue {
             self.store.queues[queue].shared.touch(event.now);
             self.store
-                .traffic_mut(event.now, queue)
+                .traffic()
+                .counters(event.now, queue)
                 .pollers
                 .end_work(event.now, request_id.connection_key());
         }

@@ -19,11 +19,14 @@ impl Shard {
         let mut without_room = None;
         if let Some(queue) = lookup::find_group_of(&mut self.store, event, &pop.popped) {
             self.store.queues[queue].shared.touch(event.now);
-            self.store.mark_window_dirty(queue);
+            self.store.ready_lists().mark_window_dirty(queue);
             self.take_local(event, queue, &mut pop);
             without_room = event.response_size.is_full.then_some(queue);
-            pop.popped.charge =
-                self.store.charge_response(queue, pop.request_id.peer(), &pop.popped.messages);
+            pop.popped.charge = self.store.responses.charge_pop(
+                &self.store.queues[queue],
+                pop.request_id.peer(),
+                &pop.popped.messages,
+            );
             windowed = self.store.queues[queue].has_window();
             let selector = RingSelector { queue, ring: None, group: pop.popped.group };
             pop.popped.gap |= pop.gaps && self.store.take_gap(selector);
@@ -78,11 +81,11 @@ impl Shard {
         let before = messages.len();
         let youngest = Some(WaiterId::YOUNGEST);
         delivery::take_round_robin(&mut self.store, event, queue, take, youngest, messages);
-        self.store.count_popped(event.now, queue, &messages[before..]);
+        self.store.traffic().count_popped(event.now, queue, &messages[before..]);
         let local = &self.store.queues[queue];
         let more = !local.groups[*group].ready.is_empty();
         if more && !local.has_window() {
-            self.store.schedule_ready_notification(queue, *group);
+            self.store.ready_lists().schedule_ready_notification(queue, *group);
         }
     }
 

@@ -101,7 +101,7 @@ impl Shard {
         let wait_ms = pop.wait_ms.unwrap_or(0);
         let windowed = pop.wait_ms.is_some() && self.store.queues[selector.queue].has_window();
         if !windowed {
-            let ready_mask = self.store.ready_remote_shards(selector);
+            let ready_mask = self.store.ready_lists().ready_remote_shards(selector);
             if ready_mask != 0 {
                 let requester = Requester { request_id, waits: wait_ms > 0, first: None };
                 let reply = delivery::start_cross_shard_pop(
@@ -122,7 +122,13 @@ impl Shard {
             let is_over = wait_ms == 0 && !delivery::is_interrupted(&self.store, event, selector);
             if is_over || !messages.is_empty() {
                 let has_messages = !messages.is_empty();
-                self.store.record_poller(event.now, selector.queue, request_id, take, has_messages);
+                self.store.traffic().record_poller(
+                    event.now,
+                    selector.queue,
+                    request_id,
+                    take,
+                    has_messages,
+                );
                 return PopAttempt::Done(Reply::Popped(
                     self.store.popped(selector, take, messages),
                 ));
@@ -165,7 +171,7 @@ impl Shard {
             delivery::wake_if_windowed(&mut self.store, event, selector);
             return PopAttempt::Deferred;
         }
-        let ready_mask = self.store.ready_remote_shards(selector);
+        let ready_mask = self.store.ready_lists().ready_remote_shards(selector);
         if ready_mask != 0 {
             // Another shard became ready before it could observe this waiter, so it will not notify
             // us.

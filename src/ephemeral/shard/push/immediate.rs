@@ -99,8 +99,8 @@ impl Shard {
                     batch.iter().map(|message| (Arc::clone(&message.partition), message.sequence)),
                 );
             }
-            self.store.count_popped(event.now, queue, &batch);
-            self.store.record_poller(
+            self.store.traffic().count_popped(event.now, queue, &batch);
+            self.store.traffic().record_poller(
                 event.now,
                 queue,
                 waiter.request_id,

@@ -133,7 +133,7 @@ pub(crate) struct LocalQueue {
     pub(crate) armed: Option<MonoTime>,
     /// Whether this shard is responsible for collecting the queue when it is idle.
     pub(crate) collects: bool,
-    /// Whether the queue is listed in `Store::dirty_windows`.
+    /// Whether the queue is listed in `HomeNotifications::dirty_windows`.
     pub(crate) window_dirty: bool,
     /// Incremented by each change that applies to all rings; see `sweep`.
     pub(crate) version: u64,

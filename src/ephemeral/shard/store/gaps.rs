@@ -33,7 +33,7 @@ impl Store {
             self.wake_for_gap(selector);
         }
         if is_new {
-            self.schedule_ready_notification(selector.queue, selector.group);
+            self.ready_lists().schedule_ready_notification(selector.queue, selector.group);
         }
     }
 

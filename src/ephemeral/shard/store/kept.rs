@@ -4,9 +4,10 @@
 //! could consume the partition's next message before the group returns. A queue's only group needs no
 //! such record, because a partition without cursors keeps its messages.
 
-use super::Store;
+use super::cursor_rules::CursorRules;
 use crate::registry::{GroupScope, PopMode, SharedGroup, SharedQueue};
-use crate::shard::keys::RingId;
+use crate::shard::partition::Ring;
+use crate::shard::queue::LocalQueue;
 use crate::types::Tier;
 use queen_types::MonoTime;
 
@@ -37,28 +38,25 @@ pub(super) fn for_each_keeper(queue: &SharedQueue, visit: impl FnMut(&SharedGrou
     }
 }
 
-impl Store {
-    /// Whether an empty ring must stay after its idle time.
-    pub(crate) fn is_kept_when_idle(&mut self, now: MonoTime, key: RingId) -> bool {
-        let rules = self.cursor_rules(now, self.rings[key].queue);
-        let ring = &self.rings[key];
-        let queue = &self.queues[ring.queue];
-        let is_declared = queue.shared.configuration().tier == Tier::Declared;
-        ring.cursors.iter().any(|cursor| {
-            let group = &queue.groups[cursor.id];
-            let is_promised = is_declared
-                && !group.shared.is_default()
-                && rules.abandoned_at(group, cursor) > now;
-            !group.holds_all() && (is_promised || acks_in_few_partitions(&group.shared))
-        }) && has_second_reader(&queue.shared)
-    }
+/// Whether an empty ring must stay after its idle time.
+pub(crate) fn is_kept_when_idle(
+    now: MonoTime,
+    rules: CursorRules,
+    queue: &LocalQueue,
+    ring: &Ring,
+) -> bool {
+    let is_declared = queue.shared.configuration().tier == Tier::Declared;
+    ring.cursors.iter().any(|cursor| {
+        let group = &queue.groups[cursor.id];
+        let is_promised =
+            is_declared && !group.shared.is_default() && rules.abandoned_at(group, cursor) > now;
+        !group.holds_all() && (is_promised || acks_in_few_partitions(&group.shared))
+    }) && has_second_reader(&queue.shared)
+}
 
-    /// Whether an empty ring must stay although memory is short.
-    pub(super) fn is_kept_under_pressure(&self, key: RingId) -> bool {
-        let ring = &self.rings[key];
-        let queue = &self.queues[ring.queue];
-        let mut groups = ring.cursors.iter().map(|cursor| &queue.groups[cursor.id].shared);
-        groups.any(|group| keeps_under_pressure(&queue.shared, group))
-            && has_second_reader(&queue.shared)
-    }
+/// Whether an empty ring must stay although memory is short.
+pub(super) fn is_kept_under_pressure(queue: &LocalQueue, ring: &Ring) -> bool {
+    let mut groups = ring.cursors.iter().map(|cursor| &queue.groups[cursor.id].shared);
+    groups.any(|group| keeps_under_pressure(&queue.shared, group))
+        && has_second_reader(&queue.shared)
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::Store;
 use super::candidates::CandidateId;
+use super::kept::is_kept_under_pressure;
 use crate::registry::{Hold, SharedQueue};
 use crate::shard::keys::{QueueId, RingId};
 use crate::shard::partition::{Progress, Ring};
@@ -47,7 +48,7 @@ impl Store {
         self.names.remove(&queue.shared, QueueKey::Active(key));
         let generation = queue.shared.generation();
         self.reclaimer.remove(&queue.shared, CandidateId::Queue { generation });
-        self.stop_unused_timer(generation);
+        self.unused_timers.stop(generation);
         for ring in self.rings_to_update_now(key) {
             self.free_ring(ring);
         }
@@ -59,7 +60,7 @@ impl Store {
     pub(crate) fn free_queue(&mut self, key: QueueId) {
         let queue = self.queues.remove(key);
         assert_eq!(queue.partitions.len(), 0, "freed a queue that has rings");
-        self.discard_traffic(&queue);
+        self.traffic().discard(&queue);
         self.overhead.add_storage(&queue.shared, -queue.overhead_bytes());
     }
 
@@ -138,18 +139,18 @@ impl Store {
         }
         let queue = ring.queue;
         self.drop_ring(key);
-        self.drop_stale_entries(queue);
+        self.ready_lists().drop_stale_entries(queue);
         self.arm_hibernation(now, queue);
     }
 
     /// Collects a ring if it is empty, unless a client could lose a message by that.
     pub(crate) fn reclaim_ring(&mut self, now: MonoTime, key: RingId, steps: &mut usize) {
         self.sync_ring(key);
-        let is_kept = self.is_kept_under_pressure(key);
         let ring = &self.rings[key];
         let queue = &self.queues[ring.queue];
         *steps = steps.saturating_sub(ring.cursors.len());
         let is_idle = ring.is_idle();
+        let is_kept = is_kept_under_pressure(queue, ring);
         let kept_bytes =
             if is_idle && is_kept { self.overhead.bytes_with_cursors(ring) } else { 0 };
         self.reclaimer.set_kept_bytes(&queue.shared, CandidateId::Partition(key), kept_bytes);

@@ -1,6 +1,7 @@
 //! Checks and reserves the limits that a queue shares with its tenant and the broker.
 
 use super::Store;
+use super::partition_limit::check_partition_limit;
 use crate::registry::{CURSOR_BYTES, OverheadCharge};
 use crate::shard::keys::QueueId;
 use crate::shard::queue::LocalQueue;
@@ -10,7 +11,7 @@ use queen_types::{RESPONSE_BUDGET_FULL, RequestError, TenantId, limits};
 impl Store {
     pub(crate) fn check_partition_fits(&self, queue: QueueId) -> Result<(), RequestError> {
         let local = &self.queues[queue];
-        self.check_partition_limit(local)?;
+        check_partition_limit(local, self.settings.shards)?;
         let cursors = local.wildcard_groups.len();
         local.shared.tenant().overhead().check_storage(cursors as i64 * CURSOR_BYTES)?;
         self.check_cursors_fit(local, cursors)

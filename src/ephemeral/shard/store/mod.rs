@@ -6,7 +6,7 @@ mod cursors;
 pub(super) mod deadlines;
 mod gaps;
 mod hibernate;
-mod kept;
+pub(super) mod kept;
 mod left_partitions;
 mod lifecycle;
 mod limits;
@@ -14,8 +14,9 @@ mod linger;
 mod moves;
 pub(super) mod overhead;
 pub(super) mod parking;
-mod partition_limit;
+pub(super) mod partition_limit;
 mod ready;
+mod replies;
 pub(super) mod responses;
 pub(super) mod rings;
 mod schedule;
@@ -36,20 +37,22 @@ use self::left_partitions::LeftPartitions;
 use self::linger::Linger;
 use self::moves::MoveScans;
 use self::overhead::UnpublishedOverhead;
+use self::ready::HomeNotifications;
+use self::responses::ResponseBudget;
 use self::sweeps::Sweeps;
 use self::traffic::ChangedQueues;
-use self::unused::UnusedTimer;
+use self::unused::UnusedTimers;
 use self::waiters::Waiters;
 use crate::registry::{QueueRegistry, SharedQueue, TenantCache};
 use crate::routing;
-use crate::shard::ShardSettings;
 use crate::shard::collections::chunked_slab::ChunkedSlab;
 use crate::shard::keys::{HibernatedId, QueueId, RingId, RingRef};
 use crate::shard::partition::{Changes, Garbage, Ring, RingOptions};
 use crate::shard::queue::LocalQueue;
 use crate::shard::queue::name_index::{NameIndex, QueueKey};
+use crate::shard::settings::ShardSettings;
 use crate::types::{DropCounts, EffectiveOptions, GroupId, PushStamp};
-use queen_types::{BufferBudget, DEFAULT_PARTITION, TenantId};
+use queen_types::{DEFAULT_PARTITION, TenantId};
 
 /// Lingering messages may use `QUEEN_EPHEMERAL_MAX_BYTES` divided by this, split across shards.
 const LINGER_DIVISOR: u64 = 16;
@@ -91,18 +94,14 @@ pub(crate) struct Store {
     pub(crate) garbage: Garbage,
     pub(crate) overhead: UnpublishedOverhead,
     pub(crate) ring_visits: u64,
-    /// By queue generation.
-    pub(crate) unused_timers: BTreeMap<u64, UnusedTimer>,
+    pub(crate) unused_timers: UnusedTimers,
     pub(crate) reclaimer: Reclaimer,
     left_partitions: LeftPartitions,
     /// During a push of messages that must be delivered at once, their ring; see `immediate`.
     pub(crate) arriving: Option<RingId>,
     /// Limits the memory of responses that have not been sent yet.
-    pub(crate) responses: BufferBudget,
-    /// (queue, generation, group) entries to announce to their home shards in `finish_event`.
-    pub(crate) ready_notifications: Vec<(QueueId, u64, GroupId)>,
-    /// (queue, generation) entries whose window counts `finish_event` has to republish.
-    pub(crate) dirty_windows: Vec<(QueueId, u64)>,
+    pub(crate) responses: ResponseBudget,
+    pub(crate) notifications: HomeNotifications,
     /// New rings start above this value, so that message ids are never reused.
     pub(crate) highest_sequence: u64,
     /// Stamps increase strictly, which gives eviction a total order across partitions.
@@ -140,12 +139,11 @@ impl Store {
             garbage: Garbage::default(),
             overhead: UnpublishedOverhead::new(has_tenancy),
             ring_visits: 0,
-            unused_timers: BTreeMap::new(),
+            unused_timers: UnusedTimers::new(settings.shard),
             reclaimer: Reclaimer::default(),
             arriving: None,
-            responses: BufferBudget::default(),
-            ready_notifications: Vec::new(),
-            dirty_windows: Vec::new(),
+            responses: ResponseBudget::default(),
+            notifications: HomeNotifications::default(),
             highest_sequence: 0,
             last_push: PushStamp::ZERO,
             statistics: Statistics::default(),
@@ -162,12 +160,6 @@ impl Store {
     fn home_of(&self, shared: &SharedQueue) -> u16 {
         let tenant = shared.tenant().id();
         routing::owner(tenant, shared.name(), DEFAULT_PARTITION, self.settings.shards)
-    }
-
-    /// Returns the ring's key unless the reference is stale.
-    pub(crate) fn resolve_ring(&self, entry: RingRef) -> Option<RingId> {
-        let ring = self.rings.get(entry.key)?;
-        (ring.serial == entry.serial).then_some(entry.key)
     }
 
     #[inline(always)]
@@ -197,5 +189,13 @@ impl Store {
             let oldest = if local.is_indexed_by_age() { oldest } else { Some(PushStamp::ZERO) };
             local.shared.set_oldest(self.settings.shard, oldest);
         }
+    }
+}
+
+impl ChunkedSlab<RingId, Ring> {
+    /// Returns the ring's key unless the reference is stale.
+    pub(crate) fn resolve(&self, entry: RingRef) -> Option<RingId> {
+        let ring = self.get(entry.key)?;
+        (ring.serial == entry.serial).then_some(entry.key)
     }
 }

@@ -48,10 +48,9 @@ impl Store {
         if let Some(ring) = waiter.selector.ring {
             self.publish_use(now, ring, waiter.selector.group);
         }
-        self.mark_window_dirty(waiter.selector.queue);
+        self.ready_lists().mark_window_dirty(waiter.selector.queue);
         self.deadlines.insert(waiter.deadline, DeadlineKind::Timeout(waiter_id.serial()));
-        let traffic = self.traffic_mut(now, waiter.selector.queue);
-        traffic.pollers.begin_wait(waiter.request_id.connection_key());
+        self.traffic().record_start_of_wait(now, waiter.selector.queue, waiter.request_id);
         let Waiter { selector, gaps, .. } = waiter;
         self.waiters.insert(waiter_id, waiter);
         if gaps && self.has_gap(selector) {
@@ -83,8 +82,8 @@ impl Store {
         if let Some(ring) = waiter.selector.ring {
             self.publish_use(now, ring, waiter.selector.group);
         }
-        self.mark_window_dirty(waiter.selector.queue);
-        self.record_end_of_wait(now, waiter.selector.queue, waiter.request_id);
+        self.ready_lists().mark_window_dirty(waiter.selector.queue);
+        self.traffic().record_end_of_wait(now, waiter.selector.queue, waiter.request_id);
         self.arm_hibernation(now, waiter.selector.queue);
         Some(waiter)
     }

@@ -5,12 +5,42 @@
 //! The queue's home shard is notified of both at the end of the event.
 
 use super::Store;
+use crate::shard::collections::chunked_slab::ChunkedSlab;
 use crate::shard::keys::{QueueId, RingId, RingRef, RingSelector};
+use crate::shard::partition::Ring;
+use crate::shard::queue::LocalQueue;
+use crate::shard::settings::ShardSettings;
 use crate::types::GroupId;
 use queen_types::limits;
 
+/// The parts of a [`Store`] that its ready lists consist of.
+pub(crate) struct ReadyLists<'a> {
+    settings: &'a ShardSettings,
+    queues: &'a mut ChunkedSlab<QueueId, LocalQueue>,
+    rings: &'a mut ChunkedSlab<RingId, Ring>,
+    notifications: &'a mut HomeNotifications,
+}
+
+/// The changes that `delivery` announces to the home shards of their queues at the end of the event.
+#[derive(Debug, Default)]
+pub(crate) struct HomeNotifications {
+    /// The (queue, generation, group) of each group that may have messages or a gap.
+    pub(crate) ready: Vec<(QueueId, u64, GroupId)>,
+    /// The (queue, generation) of each queue whose window counts may have changed.
+    pub(crate) dirty_windows: Vec<(QueueId, u64)>,
+}
+
 impl Store {
+    #[inline(always)]
+    pub(crate) fn ready_lists(&mut self) -> ReadyLists<'_> {
+        let Store { settings, queues, rings, notifications, .. } = self;
+        ReadyLists { settings, queues, rings, notifications }
+    }
+}
+
+impl ReadyLists<'_> {
     /// Adds the ring to the group's ready list if it has messages and is not listed yet.
+    #[inline]
     pub(crate) fn mark_ready(&mut self, key: RingId, group: GroupId) {
         let ring = &mut self.rings[key];
         if ring.cursors[group].ready
@@ -31,6 +61,7 @@ impl Store {
 
     /// Bitmask of the other shards that may have messages for a wildcard pop. It changes
     /// concurrently, so callers must base each decision on a single read.
+    #[inline]
     pub(crate) fn ready_remote_shards(&self, selector: RingSelector) -> u64 {
         if self.settings.shards == 1 || selector.ring.is_some() {
             return 0;
@@ -51,12 +82,13 @@ impl Store {
     pub(crate) fn schedule_ready_notification(&mut self, queue: QueueId, group: GroupId) {
         let local = &self.queues[queue];
         if local.home != self.settings.shard {
-            self.ready_notifications.push((queue, local.shared.generation(), group));
+            self.notifications.ready.push((queue, local.shared.generation(), group));
         }
     }
 
     /// Clears this shard's ready bit, unless a sweep may still find messages for a new group. With
     /// a window buffer, `publish_window_counts` maintains the bit instead.
+    #[inline]
     pub(crate) fn clear_ready_bit(&mut self, queue: QueueId, group: GroupId) {
         let local = &self.queues[queue];
         let state = &local.groups[group];
@@ -97,7 +129,7 @@ impl Store {
                 self.clear_ready_bit(queue, group);
                 return false;
             };
-            match self.resolve_ring(entry) {
+            match self.rings.resolve(entry) {
                 Some(ring) if self.rings[ring].has_available(group) => return true,
                 Some(ring) => self.rings[ring].cursors[group].ready = false,
                 None => {
@@ -115,7 +147,7 @@ impl Store {
     pub(super) fn unlist_drained(&mut self, queue: QueueId, group: GroupId, count: usize) {
         let entries = Vec::from_iter(self.queues[queue].groups[group].ready.drain(..count));
         for entry in entries.into_iter().rev() {
-            let ring = self.resolve_ring(entry).map(|ring| &mut self.rings[ring]);
+            let ring = self.rings.resolve(entry).map(|ring| &mut self.rings[ring]);
             let state = &mut self.queues[queue].groups[group];
             match ring {
                 Some(ring) if ring.has_available(group) => state.ready.push_front(entry),
@@ -141,6 +173,7 @@ impl Store {
     }
 
     /// Schedules `publish_window_counts` for a windowed queue whose home is another shard.
+    #[inline]
     pub(crate) fn mark_window_dirty(&mut self, queue: QueueId) {
         let local = &mut self.queues[queue];
         let must_publish = self.settings.shards > 1
@@ -149,7 +182,7 @@ impl Store {
             && local.has_window();
         if must_publish {
             local.window_dirty = true;
-            self.dirty_windows.push((queue, local.shared.generation()));
+            self.notifications.dirty_windows.push((queue, local.shared.generation()));
         }
     }
 

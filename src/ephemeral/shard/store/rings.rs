@@ -67,13 +67,13 @@ impl Store {
             self.publish_losses(key);
         }
         for &group in &redelivered {
-            self.mark_ready(key, group);
+            self.ready_lists().mark_ready(key, group);
         }
         if !self.changes.lingered.is_empty() {
             self.add_lingering(queue, RingRef { key, serial });
         }
         if has_window {
-            self.mark_window_dirty(queue);
+            self.ready_lists().mark_window_dirty(queue);
         }
         RingOutcome { value, redelivered }
     }

@@ -17,27 +17,13 @@ impl Store {
         self.registry.last_pause(now).idle_since(touched, self.settings.implicit_idle_ms)
     }
 
-    /// When a ring or implicit queue that was last used at `touched` may be collected.
-    pub(crate) fn collection_at(&self, touched: MonoTime) -> MonoTime {
-        match self.settings.implicit_idle_ms {
-            0 => MonoTime::NEVER,
-            idle_ms => touched.after_ms(idle_ms),
-        }
-    }
-
-    /// When an idle ring frees its lingering messages and spare slots. Applies even if lingering is
-    /// off.
-    pub(crate) fn shrink_at(&self, touched: MonoTime) -> MonoTime {
-        touched.after_ms(self.settings.linger_ms.max(1_000))
-    }
-
     /// Schedules the queue's next deadline: removal one idle period after `from`, or hibernation
     /// if it has no ring.
     pub(crate) fn arm_queue(&mut self, from: MonoTime, key: QueueId) {
         let queue = &self.queues[key];
         let mut at = MonoTime::NEVER;
         if queue.collects {
-            at = self.collection_at(from);
+            at = self.settings.collection_at(from);
         }
         if queue.partitions.len() == 0 && self.can_hibernate(key) {
             at = at.min(self.hibernates_at(key));
@@ -53,7 +39,7 @@ impl Store {
     /// the messages which abandoned cursors can skip.
     pub(crate) fn arm_shrinking(&mut self, now: MonoTime, key: RingId) {
         let ring = &self.rings[key];
-        if ring.armed.is_none_or(|at| at > self.shrink_at(now)) || ring.may_skip() {
+        if ring.armed.is_none_or(|at| at > self.settings.shrink_at(now)) || ring.may_skip() {
             self.arm_ring(now, key);
         }
     }
@@ -88,14 +74,14 @@ impl Store {
             at = at.min(MonoTime::from_us(rounded_us).max(now));
         }
         if can_shrink {
-            at = at.min(self.shrink_at(touched));
+            at = at.min(self.settings.shrink_at(touched));
         } else if is_empty && self.can_hibernate(queue) {
             at = at.min(self.hibernates_at(queue));
         }
         // If the ring was still in use at its collection time, check again after another idle
         // period.
-        let collection = self.collection_at(touched);
-        at = at.min(if collection > now { collection } else { self.collection_at(now) });
+        let collection = self.settings.collection_at(touched);
+        at = at.min(if collection > now { collection } else { self.settings.collection_at(now) });
         let horizon = now.after_ms(86_400_000);
         let at = at.min(horizon);
         if armed.is_none_or(|armed| at < armed) {

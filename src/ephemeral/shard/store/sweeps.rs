@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
-use super::Store;
 use crate::shard::keys::{QueueId, RingId};
+use crate::shard::queue::LocalQueue;
 use crate::shard::queue::depth::DepthScan;
 use crate::types::ShardOp;
 use queen_types::{MonoTime, limits};
@@ -71,34 +71,21 @@ impl Sweeps {
     pub(crate) fn get(&mut self, generation: u64) -> &mut Sweep {
         self.by_queue_generation.get_mut(&generation).expect("the queue has a sweep")
     }
-}
-
-impl Store {
-    /// Whether all local rings of the queue can be visited in the current event.
-    fn fits_one_slice(&self, queue: QueueId) -> bool {
-        let local = &self.queues[queue];
-        let rings = local.partitions.len();
-        let steps = rings * (RING_VISIT_STEPS + local.groups.len())
-            + local.shared.length() as usize / MESSAGES_PER_STEP;
-        !local.is_sweeping && (rings <= 1 || steps <= limits::EXPIRE_STEP_MAX)
-    }
 
     /// Returns the rings for the caller to update now. If there are too many, returns none and
-    /// leaves them to a sweep.
-    pub(crate) fn rings_to_update_now(&mut self, queue: QueueId) -> Vec<RingId> {
-        if self.fits_one_slice(queue) {
-            let local = &mut self.queues[queue];
+    /// starts or extends a sweep.
+    pub(crate) fn update(&mut self, queue: QueueId, local: &mut LocalQueue) -> Vec<RingId> {
+        if fits_one_slice(local) {
             local.swept_version = local.version;
             return local.rings();
         }
-        let local = &mut self.queues[queue];
         let generation = local.shared.generation();
         if !std::mem::replace(&mut local.is_sweeping, true) {
-            self.sweeps.turns.push_back(generation);
+            self.turns.push_back(generation);
             let sweep = Sweep { queue, tasks: VecDeque::new(), current: None, after: None };
-            self.sweeps.by_queue_generation.insert(generation, sweep);
+            self.by_queue_generation.insert(generation, sweep);
         }
-        let sweep = self.sweeps.get(generation);
+        let sweep = self.get(generation);
         match sweep.tasks.back_mut() {
             Some(Task::Update(version)) => *version = local.version,
             _ if local.version > local.swept_version => {
@@ -108,4 +95,12 @@ impl Store {
         }
         Vec::new()
     }
+}
+
+/// Whether all local rings of the queue can be visited in the current event.
+fn fits_one_slice(local: &LocalQueue) -> bool {
+    let rings = local.partitions.len();
+    let steps = rings * (RING_VISIT_STEPS + local.groups.len())
+        + local.shared.length() as usize / MESSAGES_PER_STEP;
+    !local.is_sweeping && (rings <= 1 || steps <= limits::EXPIRE_STEP_MAX)
 }

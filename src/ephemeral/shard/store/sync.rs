@@ -39,10 +39,10 @@ impl Store {
         }
         for group in added {
             if self.queues[key].groups[group].ready.is_empty() {
-                self.clear_ready_bit(key, group);
+                self.ready_lists().clear_ready_bit(key, group);
             }
         }
-        self.mark_window_dirty(key);
+        self.ready_lists().mark_window_dirty(key);
     }
 
     /// Resets the queue's local rings and returns the number of messages dropped, or 0 if a sweep
@@ -54,7 +54,7 @@ impl Store {
         local.by_age_version = local.version;
         self.sync_rings(now, queue);
         self.publish_oldest(queue);
-        self.mark_window_dirty(queue);
+        self.ready_lists().mark_window_dirty(queue);
         let local = &mut self.queues[queue];
         if local.is_sweeping { 0 } else { std::mem::take(&mut local.reset_dropped) }
     }
@@ -125,9 +125,14 @@ impl Store {
         local.index_by_age(key, ring);
         for group in ring.cursors.awake_ids() {
             if seen < self.queues[queue].groups[group].version {
-                self.mark_ready(key, group);
+                self.ready_lists().mark_ready(key, group);
             }
         }
         self.publish_losses(key);
+    }
+
+    /// Returns the rings for the caller to update now, or none if a sweep will.
+    pub(crate) fn rings_to_update_now(&mut self, queue: QueueId) -> Vec<RingId> {
+        self.sweeps.update(queue, &mut self.queues[queue])
     }
 }

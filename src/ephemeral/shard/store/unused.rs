@@ -3,12 +3,12 @@
 //! A queue's home shard keeps its timer. The timer reads only shared state, so it does not prevent
 //! hibernation.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::Store;
-use super::deadlines::DeadlineKind;
+use super::deadlines::{DeadlineKind, Deadlines};
 use crate::registry::SharedQueue;
-use crate::shard::keys::QueueId;
+use crate::shard::queue::LocalQueue;
 use crate::shard::queue::expiry_period::ExpiryPeriod;
 use queen_types::MonoTime;
 
@@ -21,16 +21,29 @@ pub(crate) struct UnusedTimer {
     pub(crate) armed: MonoTime,
 }
 
-impl Store {
+#[derive(Debug)]
+pub(crate) struct UnusedTimers {
+    shard: u16,
+    pub(crate) by_generation: BTreeMap<u64, UnusedTimer>,
+}
+
+impl UnusedTimers {
+    pub(super) fn new(shard: u16) -> UnusedTimers {
+        UnusedTimers { shard, by_generation: BTreeMap::new() }
+    }
+
+    pub(crate) fn stop(&mut self, generation: u64) {
+        self.by_generation.remove(&generation);
+    }
+
     /// Starts, changes or stops a queue's timer according to its options.
-    pub(crate) fn update_unused_timer(&mut self, now: MonoTime, queue: QueueId) {
-        let local = &self.queues[queue];
+    pub(crate) fn update(&mut self, now: MonoTime, local: &LocalQueue, deadlines: &mut Deadlines) {
         let generation = local.shared.generation();
-        if local.home != self.settings.shard || !local.options.expires_unused() {
-            self.unused_timers.remove(&generation);
+        if local.home != self.shard || !local.options.expires_unused() {
+            self.stop(generation);
             return;
         }
-        let timer = self.unused_timers.entry(generation).or_insert_with(|| UnusedTimer {
+        let timer = self.by_generation.entry(generation).or_insert_with(|| UnusedTimer {
             shared: Arc::clone(&local.shared),
             queue: ExpiryPeriod::default(),
             groups: ExpiryPeriod::default(),
@@ -41,11 +54,7 @@ impl Store {
         let at = timer.queue.end(now).min(timer.groups.end(now));
         if at < timer.armed {
             timer.armed = at;
-            self.deadlines.insert(at, DeadlineKind::Unused(generation));
+            deadlines.insert(at, DeadlineKind::Unused(generation));
         }
-    }
-
-    pub(crate) fn stop_unused_timer(&mut self, generation: u64) {
-        self.unused_timers.remove(&generation);
     }
 }

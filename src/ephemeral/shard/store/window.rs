@@ -90,7 +90,7 @@ impl Store {
             && let Some(&entry) = ready.get(scanned)
         {
             scanned += 1;
-            match self.resolve_ring(entry).filter(|&ring| self.rings[ring].has_available(group)) {
+            match self.rings.resolve(entry).filter(|&ring| self.rings[ring].has_available(group)) {
                 None => drained += 1,
                 Some(ring) if self.has_older_waiter(ring, group, Some(waiter_id)) => {}
                 Some(ring) => count += self.rings[ring].available(group, limit - count),
@@ -98,7 +98,7 @@ impl Store {
         }
         self.ring_visits += (scanned - drained) as u64;
         if drained > SHORT_READY_LIST {
-            self.unlist_drained(queue, group, scanned);
+            self.ready_lists().unlist_drained(queue, group, scanned);
         }
         count
     }

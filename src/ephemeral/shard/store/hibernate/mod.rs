@@ -79,7 +79,7 @@ impl Store {
         let queue = &self.queues[key];
         let ring = queue.partitions.only().map(|ring| &self.rings[ring]);
         let touched = ring.map_or(MonoTime::ZERO, |ring| ring.touched);
-        self.shrink_at(touched.max(queue.shared.touched()))
+        self.settings.shrink_at(touched.max(queue.shared.touched()))
     }
 
     /// Schedules hibernation if the queue is eligible.
@@ -104,7 +104,7 @@ impl Store {
             return false;
         }
         self.clear_published_state(key);
-        self.publish_traffic(now, key);
+        self.traffic().flush(now, key);
         let queue = self.queues.remove(key);
         let generation = queue.shared.generation();
         for (id, group) in queue.groups.entries() {
@@ -127,7 +127,7 @@ impl Store {
                 Some(ring) => self.idle_since(now, ring.touched),
                 // Collection is overdue because other shards still use the queue. Wait another idle
                 // period.
-                None if self.collection_at(queue.shared.touched()) <= now => now,
+                None if self.settings.collection_at(queue.shared.touched()) <= now => now,
                 None => queue.shared.touched(),
             },
             cursors: ring.as_ref().map_or(0, |ring| ring.cursors.len() as u32),
@@ -161,9 +161,9 @@ impl Store {
             }
         }
         for group in self.queues[key].groups.ids() {
-            self.clear_ready_bit(key, group);
+            self.ready_lists().clear_ready_bit(key, group);
         }
-        self.clear_window_counts(key);
+        self.ready_lists().clear_window_counts(key);
     }
 
     /// When the queue must be restored for idle collection.
@@ -171,7 +171,7 @@ impl Store {
         if hibernated.ring.is_none() && !hibernated.collects {
             return MonoTime::NEVER;
         }
-        self.collection_at(hibernated.touched)
+        self.settings.collection_at(hibernated.touched)
     }
 
     /// Restores a hibernated queue and returns its key in `queues`.
@@ -215,7 +215,7 @@ impl Store {
         }
         self.arm_queue(touched, key);
         // Groups or window options may have changed during hibernation.
-        self.republish_ready_bits(key);
+        self.ready_lists().republish_ready_bits(key);
         key
     }
 }

@@ -4,8 +4,7 @@
 //! registry then rejects requests that need more memory than is left. With tenancy, each change is
 //! also charged to its tenant, at once.
 
-use super::Store;
-use crate::registry::{CURSOR_BYTES, SharedQueue};
+use crate::registry::{CURSOR_BYTES, QueueRegistry, SharedQueue};
 use crate::shard::partition::{Cursor, Ring};
 use queen_types::DEFAULT_PARTITION;
 
@@ -91,14 +90,12 @@ impl UnpublishedOverhead {
         let leases: i64 = ring.cursors.iter().map(|group| i64::from(group.charged_bytes)).sum();
         self.add_leases(queue, -leases);
     }
-}
 
-impl Store {
     #[inline]
-    pub(crate) fn publish_overhead(&mut self) {
-        if self.overhead.storage.abs() + self.overhead.leases.abs() >= PUBLISH_BYTES {
-            self.registry.overhead().add_storage(std::mem::take(&mut self.overhead.storage));
-            self.registry.overhead().add_leases(std::mem::take(&mut self.overhead.leases));
+    pub(crate) fn flush(&mut self, registry: &QueueRegistry) {
+        if self.storage.abs() + self.leases.abs() >= PUBLISH_BYTES {
+            registry.overhead().add_storage(std::mem::take(&mut self.storage));
+            registry.overhead().add_leases(std::mem::take(&mut self.leases));
         }
     }
 }

@@ -7,8 +7,10 @@
 
 use std::collections::VecDeque;
 
-use super::Store;
+use super::overhead::UnpublishedOverhead;
+use super::{Statistics, Store};
 use crate::registry::CONSUMER_GRACE_MS;
+use crate::shard::collections::chunked_slab::ChunkedSlab;
 use crate::shard::keys::QueueId;
 use crate::shard::partition::TakeParams;
 use crate::shard::queue::LocalQueue;
@@ -64,9 +66,18 @@ impl ChangedQueues {
     }
 }
 
-impl Store {
+/// The parts of a [`Store`] that count traffic.
+pub(crate) struct Traffic<'a> {
+    shard: u16,
+    queues: &'a mut ChunkedSlab<QueueId, LocalQueue>,
+    changed_queues: &'a mut ChangedQueues,
+    overhead: &'a mut UnpublishedOverhead,
+    statistics: &'a mut Statistics,
+}
+
+impl Traffic<'_> {
     #[inline]
-    pub(crate) fn traffic_mut(&mut self, now: MonoTime, key: QueueId) -> &mut LocalTraffic {
+    pub(crate) fn counters(&mut self, now: MonoTime, key: QueueId) -> &mut LocalTraffic {
         self.changed_queues.update(now, key, &mut self.queues[key])
     }
 
@@ -79,7 +90,7 @@ impl Store {
         let count = messages.len() as u64;
         let wait_us = now.as_us().saturating_sub(sample.pushed.time().as_us());
         self.statistics.popped += count;
-        let traffic = self.traffic_mut(now, key);
+        let traffic = self.counters(now, key);
         traffic.popped += count;
         traffic.wait_us = traffic.wait_us.wrapping_add(wait_us.wrapping_mul(count));
     }
@@ -102,6 +113,16 @@ impl Store {
         traffic.pollers.set_live(request_id.connection_key(), end);
     }
 
+    /// Counts a poller as live while its pop is parked.
+    pub(super) fn record_start_of_wait(
+        &mut self,
+        now: MonoTime,
+        key: QueueId,
+        request_id: RequestId,
+    ) {
+        self.counters(now, key).pollers.begin_wait(request_id.connection_key());
+    }
+
     /// Keeps a poller live when its pop is no longer parked.
     pub(super) fn record_end_of_wait(
         &mut self,
@@ -109,13 +130,64 @@ impl Store {
         key: QueueId,
         request_id: RequestId,
     ) {
-        let pollers = &mut self.traffic_mut(now, key).pollers;
+        let pollers = &mut self.counters(now, key).pollers;
         let was_published = pollers.has_recent_wait(now);
         pollers.end_wait(now, request_id.connection_key());
         // The queue would otherwise appear to have lost a consumer until the next publication.
         if !was_published {
-            self.publish_traffic(now, key);
+            self.flush(now, key);
         }
+    }
+
+    pub(crate) fn flush_due(&mut self, now: MonoTime) {
+        if self.changed_queues.publish_at.is_none_or(|at| at > now) {
+            return;
+        }
+        for _ in 0..PUBLISH_QUEUES_MAX {
+            let Some(key) = self.changed_queues.keys.pop_front() else {
+                return;
+            };
+            if self.queues.get(key).is_some() {
+                self.flush(now, key);
+            }
+        }
+    }
+
+    /// Adds a queue's counts to its totals.
+    pub(crate) fn flush(&mut self, now: MonoTime, key: QueueId) {
+        let LocalQueue { shared, traffic, .. } = &mut self.queues[key];
+        if !std::mem::take(&mut traffic.is_changed) {
+            return;
+        }
+        self.changed_queues.remove_one();
+        let totals = shared.shared_traffic();
+        totals.add_pushed(std::mem::take(&mut traffic.pushed));
+        let wait_us = std::mem::take(&mut traffic.wait_us);
+        totals.add_popped(std::mem::take(&mut traffic.popped), wait_us);
+        if traffic.rejected > 0 {
+            shared.add_rejected(std::mem::take(&mut traffic.rejected));
+        }
+        if let Some(pollers) = traffic.pollers.count(now, self.shard) {
+            totals.set_pollers(now, pollers);
+        }
+        let bytes = traffic.pollers.overhead_bytes();
+        let before = std::mem::replace(&mut traffic.charged_bytes, bytes);
+        self.overhead.add_storage(shared, bytes - before);
+    }
+
+    /// Cancels the publication for a queue that has been deleted.
+    pub(super) fn discard(&mut self, queue: &LocalQueue) {
+        if queue.traffic.is_changed {
+            self.changed_queues.remove_one();
+        }
+    }
+}
+
+impl Store {
+    #[inline(always)]
+    pub(crate) fn traffic(&mut self) -> Traffic<'_> {
+        let Store { settings, queues, changed_queues, overhead, statistics, .. } = self;
+        Traffic { shard: settings.shard, queues, changed_queues, overhead, statistics }
     }
 
     /// Counts the messages of a failed push as rejected, and the push as use, if the queue exists.
@@ -135,7 +207,7 @@ impl Store {
         match self.find_name(tenant, name) {
             Some(QueueKey::Active(key)) => {
                 self.queues[key].shared.touch(now);
-                self.traffic_mut(now, key).rejected += messages;
+                self.traffic().counters(now, key).rejected += messages;
             }
             _ => {
                 if let Some(shared) = self.registry.peek(tenant, name) {
@@ -153,49 +225,6 @@ impl Store {
             self.queues[key].shared.record_immediate_push(now);
         } else if let Some(shared) = self.registry.peek(tenant, name) {
             shared.record_immediate_push(now);
-        }
-    }
-
-    pub(crate) fn publish_due_traffic(&mut self, now: MonoTime) {
-        if self.changed_queues.publish_at.is_none_or(|at| at > now) {
-            return;
-        }
-        for _ in 0..PUBLISH_QUEUES_MAX {
-            let Some(key) = self.changed_queues.keys.pop_front() else {
-                return;
-            };
-            if self.queues.get(key).is_some() {
-                self.publish_traffic(now, key);
-            }
-        }
-    }
-
-    /// Adds a queue's counts to its totals.
-    pub(super) fn publish_traffic(&mut self, now: MonoTime, key: QueueId) {
-        let LocalQueue { shared, traffic, .. } = &mut self.queues[key];
-        if !std::mem::take(&mut traffic.is_changed) {
-            return;
-        }
-        self.changed_queues.remove_one();
-        let totals = shared.shared_traffic();
-        totals.add_pushed(std::mem::take(&mut traffic.pushed));
-        let wait_us = std::mem::take(&mut traffic.wait_us);
-        totals.add_popped(std::mem::take(&mut traffic.popped), wait_us);
-        if traffic.rejected > 0 {
-            shared.add_rejected(std::mem::take(&mut traffic.rejected));
-        }
-        if let Some(pollers) = traffic.pollers.count(now, self.settings.shard) {
-            totals.set_pollers(now, pollers);
-        }
-        let bytes = traffic.pollers.overhead_bytes();
-        let before = std::mem::replace(&mut traffic.charged_bytes, bytes);
-        self.overhead.add_storage(shared, bytes - before);
-    }
-
-    /// Cancels the publication for a queue that has been deleted.
-    pub(super) fn discard_traffic(&mut self, queue: &LocalQueue) {
-        if queue.traffic.is_changed {
-            self.changed_queues.remove_one();
         }
     }
 }

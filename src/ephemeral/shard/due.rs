@@ -129,7 +129,7 @@ impl Shard {
                 .with_ring(key, |ring, _| ring.slots.free_old_lingering(is_old, steps))
                 .value;
         }
-        self.store.publish_ring_use(event.now, key);
+        self.store.report_ring_use(event.now, key);
         if let Some(shortage) =
             self.store.rings[key].shortage().filter(|_| progress == Progress::Finished)
         {
@@ -290,7 +290,7 @@ impl Shard {
         }
         let deadline = self.store.deadlines.next().map(|at| at.max(self.paused_until));
         let others =
-            self.store.changed_queues.publish_at.into_iter().chain(self.store.reclaimer.repeat_at);
+            self.store.changed_queues.flush_at.into_iter().chain(self.store.reclaimer.repeat_at);
         let memory_check = self.memory_check.unfinished.map(|_| self.memory_check.next_at);
         deadline.into_iter().chain(others).chain(memory_check).min()
     }

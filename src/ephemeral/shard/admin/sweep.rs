@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
-use crate::shard::store::sweeps::{MESSAGES_PER_STEP, RING_VISIT_STEPS, Task};
+use crate::shard::store::sweeps::{MESSAGES_PER_STEP, Pass, RING_VISIT_STEPS};
 use crate::shard::{Shard, delivery};
 use crate::types::ShardOpResult;
 use queen_types::limits;
@@ -20,7 +20,7 @@ impl Shard {
         let sweep = self.store.sweeps.get(generation);
         let queue = sweep.queue;
         let after = sweep.after.take();
-        let Some(mut task) = sweep.current.take().or_else(|| sweep.tasks.pop_front()) else {
+        let Some(mut pass) = sweep.current.take().or_else(|| sweep.passes.pop_front()) else {
             self.store.sweeps.by_queue_generation.remove(&generation);
             self.store.queues[queue].is_sweeping = false;
             if self.store.queues[queue].is_dropped {
@@ -31,27 +31,27 @@ impl Shard {
             return;
         };
         self.store.sweeps.turns.push_back(generation);
-        if let Task::Measure { shard, token, cancel_at, .. } = &task
+        if let Pass::Measure { shard, token, cancel_at, .. } = &pass
             && cancel_at.get().is_some_and(|&at| at <= event.now)
         {
             return self.report_op(event, *shard, *token, ShardOpResult::Cancelled);
         }
-        match self.run_slice(event, queue, &mut task, after) {
+        match self.run_slice(event, queue, &mut pass, after) {
             Some(last) => {
                 let sweep = self.store.sweeps.get(generation);
-                sweep.current = Some(task);
+                sweep.current = Some(pass);
                 sweep.after = Some(last);
             }
-            None => self.finish_task(event, queue, task),
+            None => self.finish_pass(event, queue, pass),
         }
     }
 
-    /// Returns the partition after which to continue, or `None` if the task has visited them all.
+    /// Returns the partition after which to continue, or `None` if the pass has visited them all.
     fn run_slice(
         &mut self,
         event: &mut Event<'_>,
         queue: QueueId,
-        task: &mut Task,
+        pass: &mut Pass,
         mut after: Option<Arc<str>>,
     ) -> Option<Arc<str>> {
         let mut steps = limits::EXPIRE_STEP_MAX;
@@ -61,17 +61,17 @@ impl Shard {
             let cost = RING_VISIT_STEPS
                 + self.store.rings[ring].cursors.len().max(local.wildcard_groups.len())
                 + self.store.rings[ring].slots.capacity() / MESSAGES_PER_STEP;
-            match task {
-                Task::Update(_) if local.is_dropped => self.store.free_ring(ring),
-                Task::Update(_) => self.update_ring(event, ring, &mut steps),
-                Task::Measure { scan, .. } => {
+            match pass {
+                Pass::Update(_) if local.is_dropped => self.store.free_ring(ring),
+                Pass::Update(_) => self.update_ring(event, ring, &mut steps),
+                Pass::Measure { scan, .. } => {
                     delivery::refresh_ring_within(&mut self.store, event, ring, &mut steps);
                     // Serving a waiter may have added a group.
                     self.store.sync_ring(ring);
                     self.store.wake_cursors(ring);
                     scan.add(&self.store.queues[queue], &self.store.rings[ring]);
                 }
-                Task::Report { .. } => return None,
+                Pass::Report { .. } => return None,
             }
             steps = steps.saturating_sub(cost);
             after = Some(partition);
@@ -85,23 +85,23 @@ impl Shard {
             delivery::wake_waiters(&mut self.store, event, ring, group);
         }
         self.store.wake_cursors(ring);
-        self.store.publish_ring_use(event.now, ring);
+        self.store.report_ring_use(event.now, ring);
         self.store.arm_ring(event.now, ring);
     }
 
-    fn finish_task(&mut self, event: &mut Event<'_>, queue: QueueId, task: Task) {
+    fn finish_pass(&mut self, event: &mut Event<'_>, queue: QueueId, pass: Pass) {
         let local = &mut self.store.queues[queue];
-        match task {
-            Task::Update(version) => {
+        match pass {
+            Pass::Update(version) => {
                 local.swept_version = version;
-                self.store.ready_lists().republish_ready_bits(queue);
-                self.store.publish_oldest(queue);
+                self.store.ready_lists().recompute_ready_bits(queue);
+                self.store.report_oldest(queue);
             }
-            Task::Measure { scan, shard, token, .. } => {
+            Pass::Measure { scan, shard, token, .. } => {
                 let result = ShardOpResult::Depth(Box::new(scan.finish(local)));
                 self.report_op(event, shard, token, result);
             }
-            Task::Report { shard, token, is_reset } => {
+            Pass::Report { shard, token, is_reset } => {
                 let result = if is_reset {
                     ShardOpResult::Dropped(std::mem::take(&mut local.reset_dropped))
                 } else {

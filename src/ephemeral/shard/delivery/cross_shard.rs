@@ -1,6 +1,6 @@
 //! Starts wildcard pops (those that name no partition) on queues whose partitions span several shards.
 //!
-//! Each shard publishes a *ready bit* per consumer group in `SharedGroup`, set while it may have
+//! Each shard reports a *ready bit* per consumer group in `SharedGroup`, set while it may have
 //! messages for the group. A wildcard pop starts on the queue's home shard (see `routing`) and is
 //! passed from one ready shard to the next until its batch is full. The last shard replies. The
 //! first shard rotates between pops, so that none is starved.

@@ -11,7 +11,7 @@ mod take;
 mod wake;
 
 pub(crate) use self::cross_shard::{resume_across_shards, start_cross_shard_pop};
-pub(crate) use self::notify::{publish_window_counts, send_ready_notifications, send_refresh};
+pub(crate) use self::notify::{flush_window_counts, send_ready_notifications, send_refresh};
 pub(crate) use self::settle::{refresh_ring, refresh_ring_within, settle};
 pub(crate) use self::take::{
     begin_take, is_interrupted, limit_leases, take_batch, take_from_ring, take_round_robin,

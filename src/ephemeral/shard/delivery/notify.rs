@@ -29,8 +29,8 @@ pub(crate) fn send_ready_notifications(store: &mut Store, event: &mut Event<'_>)
     }
 }
 
-/// Publishes the available message counts of dirty queues and notifies their home shards.
-pub(crate) fn publish_window_counts(store: &mut Store, effects: &mut Vec<Effect>) {
+/// Flushes the available message counts of dirty queues and notifies their home shards.
+pub(crate) fn flush_window_counts(store: &mut Store, effects: &mut Vec<Effect>) {
     for (queue, generation) in std::mem::take(&mut store.notifications.dirty_windows) {
         let known = store.queues.get_mut(queue);
         let Some(local) = known.filter(|local| local.shared.generation() == generation) else {

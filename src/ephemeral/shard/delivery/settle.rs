@@ -42,7 +42,7 @@ pub(crate) fn settle(
             }
         }
     });
-    store.publish_use(now, ring, group);
+    store.report_use(now, ring, group);
     for group in redelivered {
         wake_waiters(store, event, ring, group);
     }

@@ -92,7 +92,7 @@ pub(crate) fn take_from_ring(
     }
     event.pop_steps = left.steps;
     event.response_size = left.size;
-    store.publish_use(event.now, ring, take.group);
+    store.report_use(event.now, ring, take.group);
     store.arm_ring(event.now, ring);
 }
 

@@ -92,10 +92,10 @@ pub(crate) fn reload_options(store: &mut Store, event: &mut Event<'_>, queue: Qu
     }
     store.sync_rings(event.now, queue);
     store.unused_timers.update(event.now, &store.queues[queue], &mut store.deadlines);
-    store.publish_oldest(queue);
-    // Always republish: pops may have parked under intermediate options that this shard never
+    store.report_oldest(queue);
+    // Always report again: pops may have parked under intermediate options that this shard never
     // saw.
-    store.ready_lists().republish_ready_bits(queue);
+    store.ready_lists().recompute_ready_bits(queue);
     if after.window_buffer != before.window_buffer {
         delivery::reopen_windows(store, event, queue);
     }

@@ -28,7 +28,7 @@ pub(crate) struct Cursor {
     pub(crate) has_stored_deliveries: bool,
     /// Live messages at or above the position.
     pub(crate) unread: u64,
-    /// Messages dropped before this group consumed them, which the shard has not published yet.
+    /// Messages dropped before this group consumed them, which the shard has not reported yet.
     pub(crate) skipped: u64,
     /// Like `skipped`, for a loss that does not count there: a reset, a move, or that of a delivered message.
     pub(crate) has_other_loss: bool,

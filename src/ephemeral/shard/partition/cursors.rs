@@ -87,7 +87,7 @@ impl Cursors {
         }
     }
 
-    /// Wakes the dormant cursors. The shard must then publish their losses.
+    /// Wakes the dormant cursors. The shard must then report their losses.
     #[cold]
     pub(crate) fn wake(&mut self) {
         if let Some(dormant) = self.dormant.take() {

@@ -104,8 +104,8 @@ impl Shard {
             for group in redelivered {
                 delivery::wake_waiters(&mut self.store, event, ring, group);
             }
-            self.store.publish_use(event.now, ring, popped.group);
-            self.store.publish_oldest(queue);
+            self.store.report_use(event.now, ring, popped.group);
+            self.store.report_oldest(queue);
             self.store.arm_ring(event.now, ring);
         }
     }

@@ -53,7 +53,7 @@ impl Shard {
             return;
         }
         if windowed {
-            // `reply_or_send_on` zeroed the counts of the unvisited shards; have them republish.
+            // `reply_or_send_on` zeroed the counts of the unvisited shards; have them report again.
             delivery::send_refresh(&self.store, event, &queue_ref, pop.owners);
         }
         let is_empty = pop.popped.is_empty();

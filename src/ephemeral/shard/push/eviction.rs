@@ -1,6 +1,6 @@
 //! Evicts from a full `dropOldest` queue, in push order across all partitions.
 //!
-//! Each shard publishes the stamp of its oldest message. A push evicts for itself while the oldest
+//! Each shard reports the stamp of its oldest message. A push evicts for itself while the oldest
 //! of all is local. Otherwise it is stored beyond the queue's limits, and only its reply waits, in the
 //! queue's [`Overdraft`]. It is never retried. A batch that is larger than the queue always takes this
 //! path, and its own oldest messages are evicted last.
@@ -101,7 +101,7 @@ impl Shard {
         let mut steps = self.push_steps.removals_left(now);
         let next_shard = self.remove_excess(event, queue, &mut turn, &mut steps);
         self.push_steps.extra_removals = EXTRA_REMOVAL_STEPS - steps;
-        self.store.publish_oldest(queue);
+        self.store.report_oldest(queue);
         let excess =
             || self.store.queues[queue].shared.excess(self.store.options(queue), Amount::default());
         if !turn.overdraft.end_turn(now, excess, |push| reply(event, push)) {

@@ -2,7 +2,7 @@
 
 use super::pollers::Pollers;
 
-/// The counts of one queue that this shard has not published yet, and its pollers.
+/// The counts of one queue that this shard has not flushed yet, and its pollers.
 #[derive(Debug, Default)]
 pub(crate) struct LocalTraffic {
     pub(crate) pushed: u64,

@@ -27,9 +27,9 @@ impl Store {
         }
     }
 
-    /// Publishes whether a group has leases or parked pops on a ring, and charges the leases.
+    /// Reports whether a group has leases or parked pops on a ring, and charges the leases.
     #[inline]
-    pub(crate) fn publish_use(&mut self, now: MonoTime, ring: RingId, group: GroupId) {
+    pub(crate) fn report_use(&mut self, now: MonoTime, ring: RingId, group: GroupId) {
         let ring = &mut self.rings[ring];
         let local = &self.queues[ring.queue];
         let state = &mut ring.cursors[group];
@@ -47,9 +47,9 @@ impl Store {
     }
 
     /// Brings what is known about the use of all cursors up to date. The caller must arm the ring.
-    pub(crate) fn publish_ring_use(&mut self, now: MonoTime, ring: RingId) {
+    pub(crate) fn report_ring_use(&mut self, now: MonoTime, ring: RingId) {
         for group in self.rings[ring].cursors.awake_ids() {
-            self.publish_use(now, ring, group);
+            self.report_use(now, ring, group);
         }
         if self.rings[ring].needs_review(now) {
             self.review_cursors(now, ring);
@@ -114,7 +114,7 @@ impl Store {
         queue.report_backlog(now, self.settings.shard, ring);
         if ring.is_unattended {
             queue.shared.track_oldest(self.settings.shards);
-            self.publish_oldest(self.rings[key].queue);
+            self.report_oldest(self.rings[key].queue);
         }
     }
 
@@ -141,7 +141,7 @@ impl Store {
     pub(crate) fn wake_cursors(&mut self, key: RingId) {
         if self.rings[key].cursors.has_dormant() {
             self.rings[key].cursors.wake();
-            self.publish_losses(key);
+            self.report_losses(key);
         }
     }
 }

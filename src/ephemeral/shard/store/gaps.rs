@@ -1,7 +1,7 @@
 //! Reports the messages that a group has missed: in its `skipped` count, and as a *gap* to one pop
 //! with `gaps=true`.
 //!
-//! A ring records a loss in the cursor, and `Store::with_ring` calls [`Store::publish_losses`]. The
+//! A ring records a loss in the cursor, and `Store::with_ring` calls [`Store::report_losses`]. The
 //! gap of a group that holds all partitions is shared between shards. That of any other group stays
 //! in the cursor, so that a partition which it has left causes no gaps in the one that it reads.
 
@@ -12,7 +12,7 @@ use queen_types::MonoTime;
 
 impl Store {
     #[cold]
-    pub(super) fn publish_losses(&mut self, ring: RingId) {
+    pub(super) fn report_losses(&mut self, ring: RingId) {
         let queue = self.rings[ring].queue;
         for (group, skipped) in self.rings[ring].cursors.take_losses() {
             self.queues[queue].groups[group].shared.losses.add_skipped(skipped);

@@ -158,8 +158,8 @@ impl Store {
             && !is_kept
             && self.with_ring(key, |ring, _| ring.shrink(steps)).value == Progress::Finished
         {
-            // An eviction ends a lease without publishing that its group is no longer busy.
-            self.publish_ring_use(now, key);
+            // An eviction ends a lease without reporting that its group is no longer busy.
+            self.report_ring_use(now, key);
             self.collect_ring(now, key);
         }
     }

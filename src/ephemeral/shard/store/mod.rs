@@ -36,7 +36,7 @@ use self::hibernate::HibernatedQueue;
 use self::left_partitions::LeftPartitions;
 use self::linger::Linger;
 use self::moves::MoveScans;
-use self::overhead::UnpublishedOverhead;
+use self::overhead::PendingOverhead;
 use self::ready::HomeNotifications;
 use self::responses::ResponseBudget;
 use self::sweeps::Sweeps;
@@ -92,7 +92,7 @@ pub(crate) struct Store {
     pub(crate) sweeps: Sweeps,
     pub(crate) moves: MoveScans,
     pub(crate) garbage: Garbage,
-    pub(crate) overhead: UnpublishedOverhead,
+    pub(crate) overhead: PendingOverhead,
     pub(crate) ring_visits: u64,
     pub(crate) unused_timers: UnusedTimers,
     pub(crate) reclaimer: Reclaimer,
@@ -137,7 +137,7 @@ impl Store {
             sweeps: Sweeps::default(),
             moves: MoveScans::default(),
             garbage: Garbage::default(),
-            overhead: UnpublishedOverhead::new(has_tenancy),
+            overhead: PendingOverhead::new(has_tenancy),
             ring_visits: 0,
             unused_timers: UnusedTimers::new(settings.shard),
             reclaimer: Reclaimer::default(),
@@ -180,8 +180,8 @@ impl Store {
         RingOptions::new(self.options(queue), self.settings.linger_ms, arriving)
     }
 
-    /// Publishes the stamp of the oldest local message, if the queue tracks it.
-    pub(crate) fn publish_oldest(&mut self, queue: QueueId) {
+    /// Reports the stamp of the oldest local message, if the queue tracks it.
+    pub(crate) fn report_oldest(&mut self, queue: QueueId) {
         let local = &self.queues[queue];
         if local.shared.tracks_oldest() {
             let oldest = local.oldest().map(|(pushed_at, _)| pushed_at);

@@ -46,7 +46,7 @@ impl Store {
         };
         assert!(first);
         if let Some(ring) = waiter.selector.ring {
-            self.publish_use(now, ring, waiter.selector.group);
+            self.report_use(now, ring, waiter.selector.group);
         }
         self.ready_lists().mark_window_dirty(waiter.selector.queue);
         self.deadlines.insert(waiter.deadline, DeadlineKind::Timeout(waiter_id.serial()));
@@ -80,7 +80,7 @@ impl Store {
         };
         assert!(was_listed);
         if let Some(ring) = waiter.selector.ring {
-            self.publish_use(now, ring, waiter.selector.group);
+            self.report_use(now, ring, waiter.selector.group);
         }
         self.ready_lists().mark_window_dirty(waiter.selector.queue);
         self.traffic().record_end_of_wait(now, waiter.selector.queue, waiter.request_id);

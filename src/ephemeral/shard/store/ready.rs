@@ -87,7 +87,7 @@ impl ReadyLists<'_> {
     }
 
     /// Clears this shard's ready bit, unless a sweep may still find messages for a new group. With
-    /// a window buffer, `publish_window_counts` maintains the bit instead.
+    /// a window buffer, `flush_window_counts` maintains the bit instead.
     #[inline]
     pub(crate) fn clear_ready_bit(&mut self, queue: QueueId, group: GroupId) {
         let local = &self.queues[queue];
@@ -102,7 +102,7 @@ impl ReadyLists<'_> {
     }
 
     /// Recomputes the ready bits, for example after the window buffer was enabled or disabled.
-    pub(crate) fn republish_ready_bits(&mut self, queue: QueueId) {
+    pub(crate) fn recompute_ready_bits(&mut self, queue: QueueId) {
         if self.settings.shards == 1 {
             return;
         }
@@ -172,21 +172,21 @@ impl ReadyLists<'_> {
         }
     }
 
-    /// Schedules `publish_window_counts` for a windowed queue whose home is another shard.
+    /// Schedules `flush_window_counts` for a windowed queue whose home is another shard.
     #[inline]
     pub(crate) fn mark_window_dirty(&mut self, queue: QueueId) {
         let local = &mut self.queues[queue];
-        let must_publish = self.settings.shards > 1
+        let must_flush = self.settings.shards > 1
             && local.home != self.settings.shard
             && !local.window_dirty
             && local.has_window();
-        if must_publish {
+        if must_flush {
             local.window_dirty = true;
             self.notifications.dirty_windows.push((queue, local.shared.generation()));
         }
     }
 
-    /// Zeroes the counts of a queue that hibernates before they could be republished.
+    /// Zeroes the counts of a queue that hibernates before they could be flushed.
     pub(super) fn clear_window_counts(&self, queue: QueueId) {
         let local = &self.queues[queue];
         if local.window_dirty {

@@ -58,13 +58,13 @@ impl Store {
         let value = operation(ring, changes);
         self.linger.account(&local.shared, lingering, ring.lingering());
         self.overhead.update_ring(&local.shared, ring);
-        changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
+        changes.flush_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
         local.index_by_age(key, ring);
         local.count_nonempty(ring);
         let has_window = local.has_window();
         let redelivered = std::mem::take(&mut changes.redelivered);
         if ring.cursors.has_losses {
-            self.publish_losses(key);
+            self.report_losses(key);
         }
         for &group in &redelivered {
             self.ready_lists().mark_ready(key, group);
@@ -111,7 +111,7 @@ impl Store {
             self.reserve_for_revival(queue, &slots.get(sequence).expect("it lingers").payload);
         if fits {
             self.with_ring(key, |ring, _| ring.revive_lingering(sequence));
-            self.publish_oldest(queue);
+            self.report_oldest(queue);
         }
         fits
     }
@@ -190,7 +190,7 @@ impl Store {
 impl Changes {
     /// Releases the quotas and counts the drops, and resets both.
     #[inline]
-    pub(crate) fn publish_counts(
+    pub(crate) fn flush_counts(
         &mut self,
         queue: &SharedQueue,
         registry: &QueueRegistry,

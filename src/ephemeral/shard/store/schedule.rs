@@ -102,7 +102,7 @@ impl Store {
         }
     }
 
-    /// Moves the ring's entry in `by_expiry`, and publishes the queue's earliest one.
+    /// Moves the ring's entry in `by_expiry`, and reports the queue's earliest one.
     pub(super) fn index_by_expiry(&mut self, key: RingId, expiry: MonoTime) {
         let ring = &mut self.rings[key];
         let before = std::mem::replace(&mut ring.indexed_expiry, expiry);

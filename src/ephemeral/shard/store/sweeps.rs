@@ -20,21 +20,21 @@ pub(crate) const RING_VISIT_STEPS: usize = 32;
 pub(crate) const MESSAGES_PER_STEP: usize = 16;
 
 #[derive(Debug)]
-pub(crate) enum Task {
+pub(crate) enum Pass {
     /// Brings every ring to at least this version, or frees it if the queue has been dropped.
     Update(u64),
     /// Measures the queue depth and reports it to the coordinating shard.
     Measure { scan: DepthScan, shard: u16, token: u64, cancel_at: Arc<OnceLock<MonoTime>> },
-    /// Reports the result of the preceding tasks to the shard that coordinates a command.
+    /// Reports the result of the preceding passes to the shard that coordinates a command.
     Report { shard: u16, token: u64, is_reset: bool },
 }
 
-/// The pending tasks of one queue, and the progress of the current one.
+/// The pending passes of one queue, and the progress of the current one.
 #[derive(Debug)]
 pub(crate) struct Sweep {
     pub(crate) queue: QueueId,
-    pub(crate) tasks: VecDeque<Task>,
-    pub(crate) current: Option<Task>,
+    pub(crate) passes: VecDeque<Pass>,
+    pub(crate) current: Option<Pass>,
     /// The last partition that `current` has visited.
     pub(crate) after: Option<Arc<str>>,
 }
@@ -56,14 +56,14 @@ impl Sweeps {
         let Some(sweep) = self.by_queue_generation.get_mut(&generation) else {
             return false;
         };
-        sweep.tasks.push_back(match op {
-            ShardOp::Depth { group, cancel_at } => Task::Measure {
+        sweep.passes.push_back(match op {
+            ShardOp::Depth { group, cancel_at } => Pass::Measure {
                 scan: DepthScan::new(group.as_deref()),
                 shard,
                 token,
                 cancel_at: Arc::clone(cancel_at),
             },
-            _ => Task::Report { shard, token, is_reset: matches!(op, ShardOp::Reset) },
+            _ => Pass::Report { shard, token, is_reset: matches!(op, ShardOp::Reset) },
         });
         true
     }
@@ -82,14 +82,14 @@ impl Sweeps {
         let generation = local.shared.generation();
         if !std::mem::replace(&mut local.is_sweeping, true) {
             self.turns.push_back(generation);
-            let sweep = Sweep { queue, tasks: VecDeque::new(), current: None, after: None };
+            let sweep = Sweep { queue, passes: VecDeque::new(), current: None, after: None };
             self.by_queue_generation.insert(generation, sweep);
         }
         let sweep = self.get(generation);
-        match sweep.tasks.back_mut() {
-            Some(Task::Update(version)) => *version = local.version,
+        match sweep.passes.back_mut() {
+            Some(Pass::Update(version)) => *version = local.version,
             _ if local.version > local.swept_version => {
-                sweep.tasks.push_back(Task::Update(local.version))
+                sweep.passes.push_back(Pass::Update(local.version))
             }
             _ => {}
         }

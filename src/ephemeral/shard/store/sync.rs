@@ -53,7 +53,7 @@ impl Store {
         local.reset_version = local.version;
         local.by_age_version = local.version;
         self.sync_rings(now, queue);
-        self.publish_oldest(queue);
+        self.report_oldest(queue);
         self.ready_lists().mark_window_dirty(queue);
         let local = &mut self.queues[queue];
         if local.is_sweeping { 0 } else { std::mem::take(&mut local.reset_dropped) }
@@ -63,7 +63,7 @@ impl Store {
     pub(crate) fn sync_rings(&mut self, now: MonoTime, queue: QueueId) {
         for ring in self.rings_to_update_now(queue) {
             self.sync_ring(ring);
-            self.publish_ring_use(now, ring);
+            self.report_ring_use(now, ring);
             self.arm_ring(now, ring);
         }
     }
@@ -120,7 +120,7 @@ impl Store {
         local.wildcard_groups.iter().for_each(|&group| ring.add_cursor(group));
         self.overhead.update_ring(&local.shared, ring);
         self.registry.update_cursors(known, ring.cursors.len());
-        changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
+        changes.flush_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
         local.count_nonempty(ring);
         local.index_by_age(key, ring);
         for group in ring.cursors.awake_ids() {
@@ -128,7 +128,7 @@ impl Store {
                 self.ready_lists().mark_ready(key, group);
             }
         }
-        self.publish_losses(key);
+        self.report_losses(key);
     }
 
     /// Returns the rings for the caller to update now, or none if a sweep will.

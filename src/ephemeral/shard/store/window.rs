@@ -5,7 +5,7 @@
 //! full. While it is open, younger waiters cannot overtake the waiter.
 //!
 //! A wildcard pop also counts the messages on other shards. At the end of an event, each shard
-//! publishes its *window counts* of available messages in `SharedGroup` and notifies the home
+//! reports its *window counts* of available messages in `SharedGroup` and notifies the home
 //! shard. These counts then also determine the ready bits (see `cross_shard_pop`).
 
 use super::Store;

@@ -103,7 +103,7 @@ impl Store {
         if !self.can_hibernate(key) || self.hibernates_at(key) > now {
             return false;
         }
-        self.clear_published_state(key);
+        self.clear_shared_state(key);
         self.traffic().flush(now, key);
         let queue = self.queues.remove(key);
         let generation = queue.shared.generation();
@@ -152,8 +152,8 @@ impl Store {
     }
 
     /// Clears this shard's ready bits, window counts and oldest-message time in the shared state.
-    fn clear_published_state(&mut self, key: QueueId) {
-        self.publish_oldest(key);
+    fn clear_shared_state(&mut self, key: QueueId) {
+        self.report_oldest(key);
         if let Some(ring) = self.queues[key].partitions.only() {
             self.index_by_expiry(ring, MonoTime::NEVER);
             for cursor in self.rings[ring].cursors.iter_mut() {
@@ -215,7 +215,7 @@ impl Store {
         }
         self.arm_queue(touched, key);
         // Groups or window options may have changed during hibernation.
-        self.ready_lists().republish_ready_bits(key);
+        self.ready_lists().recompute_ready_bits(key);
         key
     }
 }

@@ -1,6 +1,6 @@
-//! Estimates a shard's memory other than payloads, and publishes it to the registry's `Overhead`.
+//! Estimates a shard's memory other than payloads, and flushes it to the registry's `Overhead`.
 //!
-//! Operations on rings and queues record the changes, and `Shard::finish_event` publishes them. The
+//! Operations on rings and queues record the changes, and `Shard::finish_event` flushes them. The
 //! registry then rejects requests that need more memory than is left. With tenancy, each change is
 //! also charged to its tenant, at once.
 
@@ -8,8 +8,8 @@ use crate::registry::{CURSOR_BYTES, QueueRegistry, SharedQueue};
 use crate::shard::partition::{Cursor, Ring};
 use queen_types::DEFAULT_PARTITION;
 
-/// Smaller changes are not published, so a steady workload writes no shared cache line.
-const PUBLISH_BYTES: i64 = 16 * 1024;
+/// Smaller changes are not flushed, so a steady workload writes no shared cache line.
+const FLUSH_BYTES: i64 = 16 * 1024;
 
 /// A ring (partition), its first slots, and its entries in the partition maps and deadline queue.
 const RING_BYTES: i64 = size_of::<Ring>() as i64 + 256;
@@ -24,7 +24,7 @@ const _: () = assert!(size_of::<Cursor>() as i64 + 16 <= CURSOR_BYTES);
 
 /// Changes that the registry has not seen yet, in bytes.
 #[derive(Debug)]
-pub(crate) struct UnpublishedOverhead {
+pub(crate) struct PendingOverhead {
     storage: i64,
     leases: i64,
     pub(crate) has_tenancy: bool,
@@ -32,10 +32,10 @@ pub(crate) struct UnpublishedOverhead {
     cursor_bytes: i64,
 }
 
-impl UnpublishedOverhead {
-    pub(crate) fn new(has_tenancy: bool) -> UnpublishedOverhead {
+impl PendingOverhead {
+    pub(crate) fn new(has_tenancy: bool) -> PendingOverhead {
         let cursor_bytes = if has_tenancy { 0 } else { CURSOR_BYTES };
-        UnpublishedOverhead { storage: 0, leases: 0, has_tenancy, cursor_bytes }
+        PendingOverhead { storage: 0, leases: 0, has_tenancy, cursor_bytes }
     }
 
     #[inline]
@@ -93,7 +93,7 @@ impl UnpublishedOverhead {
 
     #[inline]
     pub(crate) fn flush(&mut self, registry: &QueueRegistry) {
-        if self.storage.abs() + self.leases.abs() >= PUBLISH_BYTES {
+        if self.storage.abs() + self.leases.abs() >= FLUSH_BYTES {
             registry.overhead().add_storage(std::mem::take(&mut self.storage));
             registry.overhead().add_leases(std::mem::take(&mut self.leases));
         }

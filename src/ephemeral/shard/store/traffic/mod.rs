@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use super::overhead::UnpublishedOverhead;
+use super::overhead::PendingOverhead;
 use super::{Statistics, Store};
 use crate::registry::CONSUMER_GRACE_MS;
 use crate::shard::collections::chunked_slab::ChunkedSlab;
@@ -20,38 +20,38 @@ use crate::types::Delivered;
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 /// Short compared to the sampling interval, so that rates computed from the totals are steady.
-const PUBLISH_DELAY_MS: u64 = 100;
+const FLUSH_DELAY_MS: u64 = 100;
 
-/// The number of queues whose counts one event may publish.
-const PUBLISH_QUEUES_MAX: usize = 512;
+/// The number of queues whose counts one event may flush.
+const FLUSH_QUEUES_MAX: usize = 512;
 
-/// The queues that have counts to publish.
+/// The queues that have counts to flush.
 #[derive(Debug, Default)]
 pub(crate) struct ChangedQueues {
     /// May include queues that have since been removed or have hibernated.
     keys: VecDeque<QueueId>,
     /// The number of queues with [`LocalTraffic::is_changed`].
     count: usize,
-    pub(crate) publish_at: Option<MonoTime>,
+    pub(crate) flush_at: Option<MonoTime>,
 }
 
 impl ChangedQueues {
     fn insert(&mut self, now: MonoTime, key: QueueId) {
         self.keys.push_back(key);
         self.count += 1;
-        self.publish_at.get_or_insert(now.after_ms(PUBLISH_DELAY_MS));
+        self.flush_at.get_or_insert(now.after_ms(FLUSH_DELAY_MS));
     }
 
     fn remove_one(&mut self) {
         self.count -= 1;
         if self.count == 0 {
             self.keys.clear();
-            self.keys.shrink_to(PUBLISH_QUEUES_MAX);
-            self.publish_at = None;
+            self.keys.shrink_to(FLUSH_QUEUES_MAX);
+            self.flush_at = None;
         }
     }
 
-    /// Returns a queue's counters for an update, and schedules their publication.
+    /// Returns a queue's counters for an update, and schedules their flush.
     #[inline]
     fn update<'a>(
         &mut self,
@@ -71,7 +71,7 @@ pub(crate) struct Traffic<'a> {
     shard: u16,
     queues: &'a mut ChunkedSlab<QueueId, LocalQueue>,
     changed_queues: &'a mut ChangedQueues,
-    overhead: &'a mut UnpublishedOverhead,
+    overhead: &'a mut PendingOverhead,
     statistics: &'a mut Statistics,
 }
 
@@ -131,19 +131,19 @@ impl Traffic<'_> {
         request_id: RequestId,
     ) {
         let pollers = &mut self.counters(now, key).pollers;
-        let was_published = pollers.has_recent_wait(now);
+        let was_flushed = pollers.has_recent_wait(now);
         pollers.end_wait(now, request_id.connection_key());
-        // The queue would otherwise appear to have lost a consumer until the next publication.
-        if !was_published {
+        // The queue would otherwise appear to have lost a consumer until the next flush.
+        if !was_flushed {
             self.flush(now, key);
         }
     }
 
     pub(crate) fn flush_due(&mut self, now: MonoTime) {
-        if self.changed_queues.publish_at.is_none_or(|at| at > now) {
+        if self.changed_queues.flush_at.is_none_or(|at| at > now) {
             return;
         }
-        for _ in 0..PUBLISH_QUEUES_MAX {
+        for _ in 0..FLUSH_QUEUES_MAX {
             let Some(key) = self.changed_queues.keys.pop_front() else {
                 return;
             };
@@ -175,7 +175,7 @@ impl Traffic<'_> {
         self.overhead.add_storage(shared, bytes - before);
     }
 
-    /// Cancels the publication for a queue that has been deleted.
+    /// Cancels the flush for a queue that has been deleted.
     pub(super) fn discard(&mut self, queue: &LocalQueue) {
         if queue.traffic.is_changed {
             self.changed_queues.remove_one();

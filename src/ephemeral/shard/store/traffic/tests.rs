@@ -167,7 +167,7 @@ impl Test {
     }
 
     fn traffic(&mut self) -> QueueTraffic {
-        self.traffic_after(PUBLISH_DELAY_MS)
+        self.traffic_after(FLUSH_DELAY_MS)
     }
 }
 

@@ -43,10 +43,10 @@ patterns[quotas]="src/messaging/session/end_users\.rs.*::(connect|count_deliveri
 |check_output|admit_subscription|admit_call|charge_reply|charge|drop)\b"
 patterns[retries]="src/durable/queue/(delivery_limit\.rs|ack\.rs.*::settle_cursor\b\
 |settle\.rs.*(replace|in) (fail|backoff_ms|advance|dead_letter)\b)"
-patterns[cursors]="$shard/partition/(cursors|dormant|ring/cursors)\.rs|$shard/pop/(gaps|moves)\.rs|$registry/(losses|shared/group_list)\.rs\
-|($shard/pop/mod|$registry/groups)\.rs.*::(add_hold|release_hold|scope|named_partitions|cursors)\b"
-patterns[removals]="($shard/cleanup|$shard/partition/ring|$registry)/abandoned\.rs|$shard/cleanup/cursor_rules\.rs\
-|$shard/cleanup/expiry\.rs.*\b(is_kept_for_acks|collection_at|list_for_shortage|on_queue_deadline|remove_queue)\b"
+patterns[cursors]="$shard/partition/(cursors|dormant|ring/cursors)\.rs|$shard/store/(gaps|moves)\.rs|$registry/(losses|shared/group_list)\.rs\
+|($shard/lookup/groups|$registry/groups)\.rs.*\b(add_hold|release_hold|scope|named_partitions|cursors)\b"
+patterns[removals]="($shard/reclaim|$shard/partition/ring|$registry)/abandoned(/mod)?\.rs|$shard/store/(cursors|cursor_rules|kept)\.rs\
+|$shard/.*\b(collection_at|list_for_shortage|on_queue_deadline|remove_queue|drop_unattended|make_room_for_cursor|delete_abandoned_groups)\b"
 patterns[eviction]="$shard/push/(eviction\.rs|capacity\.rs.*::reserve_by_evicting\b)|src/ephemeral/types/overdraft\.rs"
 patterns[exclusion]="src/cluster/exclusion\.rs"
 patterns[gaps]="src/messaging/topics/move_gaps\.rs"

@@ -36,6 +36,20 @@ const SERVER_LAYERS: &[&str] = &[
 /// The layers of `ephemeral`, likewise.
 const EPHEMERAL_LAYERS: &[&str] = &["shard", "api registry routing", "types"];
 
+/// The layers of a shard, likewise. `store` lies below `event`, so it cannot reply.
+const SHARD_LAYERS: &[&str] = &[
+    "admin due invariants pop push reclaim",
+    "Shard",
+    "lookup",
+    "delivery",
+    "event Effect QueueEvent",
+    "store Statistics",
+    "queue",
+    "partition",
+    "collections settings ShardSettings",
+    "keys",
+];
+
 /// The layers of `cli`, likewise.
 const CLI_LAYERS: &[&str] = &[
     "invocation",
@@ -52,24 +66,22 @@ const CLI_LAYERS: &[&str] = &[
     "CliError CliResult with_host",
 ];
 
-const LAYERS: [(&str, &[&str]); 4] = [
+/// The first entry that contains both modules decides.
+const LAYERS: [(&str, &[&str]); 5] = [
     ("cli", CLI_LAYERS),
     ("durable", DURABLE_LAYERS),
     ("server", SERVER_LAYERS),
+    ("ephemeral::shard", SHARD_LAYERS),
     ("ephemeral", EPHEMERAL_LAYERS),
 ];
 
 /// Further rules: the first module imports nothing from the second, apart from its own items.
-const FORBIDDEN: &[(&str, &str)] =
-    &[("ephemeral::shard", "ephemeral::api"), ("ephemeral::shard::partition", "ephemeral::shard")];
+const FORBIDDEN: &[(&str, &str)] = &[("ephemeral::shard", "ephemeral::api")];
 
 /// Imports that are allowed despite the rules above.
 const EXCEPTIONS: &[(&str, &str)] = &[
     // Commands carry admin operations.
     ("durable::types", "durable::admin::AdminOp"),
-    // Key types, and a collection indexed by one.
-    ("ephemeral::shard::partition", "ephemeral::shard::keys"),
-    ("ephemeral::shard::partition", "ephemeral::shard::collections"),
 ];
 
 fn is_within(path: &str, module: &str) -> bool {
@@ -229,6 +241,9 @@ fn rules_apply_to_nested_modules() {
         ("ephemeral::shard::pop", "ephemeral::shard::partition::Ring", true),
         ("ephemeral::shard::partition::ring", "ephemeral::shard::partition::slots", true),
         ("ephemeral::shard::partition::ring", "ephemeral::shard::Shard", false),
+        ("ephemeral::shard::store::rings", "ephemeral::shard::event::Event", false),
+        ("ephemeral::shard::delivery::wake", "ephemeral::shard::lookup", false),
+        ("ephemeral::shard::lookup::sync", "ephemeral::shard::Shard", false),
         ("ephemeral::shard::pop", "ephemeral::api", false),
         ("ephemeral::registry", "ephemeral::shard", false),
     ] {

@@ -1,7 +1,7 @@
 //! The context of one *event*: a command, a message from another shard, or a run of due work.
 //!
 //! Each entry point of `Shard` creates an [`Event`], passes it down, and ends it with
-//! `Shard::finish_event`. A function that takes only the time emits no effects and uses no budget.
+//! `Shard::finish_event`.
 
 use std::sync::Arc;
 

@@ -1,10 +1,7 @@
-//! Administrative commands: configure, reset, delete, list and depth.
+//! Administrative commands: configure, reset, delete and depth.
 //!
-//! `Shard::apply` calls these handlers. `lifecycle` also calls in, to apply new options and to move
-//! the waiters of a deleted queue.
-//!
-//! All but list start on the queue's home shard, which coordinates them, and return `None` if the
-//! reply has to wait for other shards (see `whole_queue`). If a queue has many rings
+//! `Shard::apply` calls these handlers on the queue's home shard, which coordinates them. They return
+//! `None` if the reply has to wait for other shards (see `whole_queue`). If a queue has many rings
 //! (partitions), they are visited later by a `sweep`.
 
 mod attachments;

@@ -1,8 +1,8 @@
 //! Gives messages to pops: takes them, wakes parked pops, settles leases and ends waits.
 //!
 //! These functions use the [`Store`](super::store::Store) and reply through the
-//! [`Event`](super::event::Event). They are given keys, and never look up, create or remove a queue. So
-//! their callers can rely on a `QueueId` or `RingId` staying valid.
+//! [`Event`](super::event::Event). They never create or remove a queue or a ring, so the keys that their
+//! callers hold stay valid.
 
 pub(super) mod cross_shard;
 mod notify;

@@ -1,8 +1,8 @@
 //! The pop command: resolves the queue, consumer group and ring (partition), then takes messages.
 //!
 //! `Shard::apply` calls [`Shard::pop`]. If there are no messages, the pop may be *parked* to wait
-//! for some (see `long_poll`). A *wildcard* pop names no partition, and may be sent to other shards
-//! (see `cross_shard_pop`).
+//! for some (see `store::parking`). A *wildcard* pop names no partition, and may be sent to other shards
+//! (see `delivery::cross_shard`).
 
 mod ack;
 mod cancel;

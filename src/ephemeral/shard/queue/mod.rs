@@ -135,7 +135,7 @@ pub(crate) struct LocalQueue {
     pub(crate) collects: bool,
     /// Whether the queue is listed in `HomeNotifications::dirty_windows`.
     pub(crate) window_dirty: bool,
-    /// Incremented by each change that applies to all rings; see `sweep`.
+    /// Incremented by each change that applies to all rings; see `store::sync`.
     pub(crate) version: u64,
     /// All rings have reached this version.
     pub(crate) swept_version: u64,

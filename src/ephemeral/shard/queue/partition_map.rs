@@ -24,7 +24,7 @@ pub(crate) enum PartitionMap {
 pub(crate) struct Maps {
     hashed: SplitTable<(Arc<str>, RingId)>,
     hasher: DefaultHashBuilder,
-    /// The same entries in name order, so that an incremental scan (see `sweep`) can resume while
+    /// The same entries in name order, so that a sweep can resume while
     /// partitions are added and removed.
     sorted: BTreeMap<Arc<str>, RingId>,
 }

@@ -61,7 +61,7 @@ impl CursorRules {
         self.idle_end(group.last_use(self.now), self.unused_ms(group)) <= self.now
     }
 
-    /// When `groupExpiresMs` deletes the cursor alone. `unused` deletes whole groups, which covers
+    /// When `groupExpiresMs` deletes the cursor alone. `admin::unused` deletes whole groups, which covers
     /// those that name no partition.
     pub(crate) fn expires_at(self, group: &QueueGroup, cursor: &Cursor) -> MonoTime {
         if group.shared.named_partitions() == 0

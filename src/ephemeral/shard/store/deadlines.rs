@@ -1,6 +1,6 @@
 //! A priority queue of a shard's deadlines.
 //!
-//! Cancellation is lazy: a rescheduled deadline leaves a stale entry behind, which `expiry` skips.
+//! Cancellation is lazy: a rescheduled deadline leaves a stale entry behind, which `due` skips.
 //! Entries are grouped into time buckets and only the nearest are kept in a heap, so insertion cost
 //! does not depend on the number of entries. With a million entries, a single heap was nearly twice
 //! as slow.

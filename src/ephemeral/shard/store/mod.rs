@@ -1,4 +1,17 @@
 //! The state of a shard, and its accounting.
+//!
+//! Nothing here sees an `Event`, so nothing here can reply or send a message. An operation that makes
+//! messages available returns the groups to wake, or leaves a deadline or a notification behind.
+//!
+//! | Concern | Modules |
+//! |---|---|
+//! | Queues and rings | `lifecycle`, `rings`, `hibernate`, `sync`, `sweeps` |
+//! | Consumer groups | `cursors`, `cursor_rules`, `ready`, `gaps`, `moves` |
+//! | Pops | `waiters`, `parking`, `window`, `replies` |
+//! | Deadlines | `deadlines`, `schedule`, `unused` |
+//! | Limits | `limits`, `partition_limit`, `overhead`, `responses`, `linger` |
+//! | What may be collected | `candidates`, `kept`, `left_partitions` |
+//! | Statistics | `traffic` |
 
 pub(super) mod candidates;
 mod cursor_rules;
@@ -97,7 +110,7 @@ pub(crate) struct Store {
     pub(crate) unused_timers: UnusedTimers,
     pub(crate) reclaimer: Reclaimer,
     left_partitions: LeftPartitions,
-    /// During a push of messages that must be delivered at once, their ring; see `immediate`.
+    /// During a push of messages that must be delivered at once, their ring; see `push::immediate`.
     pub(crate) arriving: Option<RingId>,
     /// Limits the memory of responses that have not been sent yet.
     pub(crate) responses: ResponseBudget,

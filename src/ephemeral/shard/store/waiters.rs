@@ -1,4 +1,4 @@
-//! The table of a shard's *waiters*: pops that are parked until messages arrive. `long_poll`
+//! The table of a shard's *waiters*: pops that are parked until messages arrive. `delivery`
 //! decides when to wake them.
 
 use hashbrown::HashMap;

@@ -1,12 +1,12 @@
 //! The `windowBuffer` option, which delays a long poll until its batch has filled.
 //!
-//! `long_poll` asks [`Store::window_delays`] before it wakes a waiter. The waiter's *window* opens
+//! `delivery` asks [`Store::window_delays`] before it wakes a waiter. The waiter's *window* opens
 //! with the first available message, and closes on its count, on its timeout or when the batch is
 //! full. While it is open, younger waiters cannot overtake the waiter.
 //!
 //! A wildcard pop also counts the messages on other shards. At the end of an event, each shard
 //! reports its *window counts* of available messages in `SharedGroup` and notifies the home
-//! shard. These counts then also determine the ready bits (see `cross_shard_pop`).
+//! shard. These counts then also determine the ready bits (see `ready`).
 
 use super::Store;
 use super::deadlines::DeadlineKind;

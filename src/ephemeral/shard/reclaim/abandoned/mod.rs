@@ -1,6 +1,6 @@
 //! Makes room at the expense of the cursors and queues that clients have left behind.
 //!
-//! A *review* of a ring marks its *abandoned* cursors (see `cursor_rules`). They keep their messages,
+//! A *review* of a ring marks its *abandoned* cursors (see `store::cursors`). They keep their messages,
 //! in case their consumers return, until there is a [`Shortage`]:
 //!
 //! | Shortage | The ring is found through | Effect |

@@ -5,7 +5,7 @@
 //! been idle for `linger_ms` (at least a second), its local state is replaced by a record of at
 //! most 64 bytes.
 //!
-//! `expiry` hibernates a queue at its deadline, and the next lookup in `lifecycle` restores the
+//! `due` hibernates a queue at its deadline, and the next lookup restores the
 //! queue, ring and groups. Clients cannot tell.
 
 use std::sync::Arc;

@@ -219,6 +219,11 @@ impl<S: HttpService> Connections<S> {
         self.respond_on(&handle, request_id, body, write)
     }
 
+    /// Returns a request's share of the request budget before its response, once its body is not needed.
+    pub fn release_body(&self, request_id: RequestId) {
+        self.core.release_body(request_id);
+    }
+
     /// Like [`Self::respond`], for a request and its followers, whose responses deliver nothing.
     /// `write` is called again only if the style changes.
     pub fn respond_to_all(

@@ -78,6 +78,7 @@ pub(crate) fn into_reply(response: Response<'_>) -> Reply {
     match response {
         Response::Pushed(pushed) => Reply::Pushed(pushed),
         Response::Popped(popped) => Reply::Popped(popped),
+        Response::Next(_) => unreachable!("only the request handler joins two commands"),
         Response::Acked(_, outcomes) => Reply::Acked(outcomes),
         Response::Admin(admin) => admin.1,
         Response::Rejected(err) => Reply::Rejected(err),

@@ -18,6 +18,7 @@ import {
   partitionFor,
   pop,
   push,
+  pushNext,
   queueName,
   role,
 } from "./wire.js";
@@ -33,6 +34,8 @@ const BATCH = 16;
 const IDLE_MS = 200;
 // Only reached if something has failed.
 const RUN_TIMEOUT_MS = SECONDS * 1000 + 2 * POLL_TIMEOUT_MS;
+
+const AWAIT_REPLY = { wait: true, timeout: POLL_TIMEOUT_MS, autoAck: true };
 
 const ROUND_TRIP = new Trend("round_trip", true);
 const REPLIES = new Counter("replies");
@@ -54,15 +57,14 @@ export function prepareRequestReply() {
   configure(queueName(REQUESTS), { leaseSeconds: (2 * POLL_TIMEOUT_MS) / 1000 });
 }
 
-// Pushes each request, and polls its own inbox for the reply.
-export function requestByPushAndPop(run) {
+// Sends one request at a time with `exchange`, which returns the messages in the requester's inbox.
+function requestWith(run, exchange) {
   joinRun(run);
   const inbox = queueName(`inbox-${exec.vu.idInTest}`);
   const end = Date.now() + SECONDS * 1000;
   for (let n = 0; n === 0 || Date.now() < end; n += 1) {
     const sent = elapsedMs();
-    push(queueName(REQUESTS), [{ replyTo: inbox, n, records: RECORDS }], partitionFor(n));
-    const replies = pop(inbox, { wait: true, timeout: POLL_TIMEOUT_MS, autoAck: true });
+    const replies = exchange({ replyTo: inbox, n, records: RECORDS }, partitionFor(n));
     ROUND_TRIP.add(elapsedMs() - sent);
     const isExpected = replies.length === 1 && replies[0].payload.square === n * n;
     if (!expect("reply matches request", isExpected)) {
@@ -74,31 +76,58 @@ export function requestByPushAndPop(run) {
   finished();
 }
 
+export function requestByPushAndPop(run) {
+  requestWith(run, (request, partition) => {
+    push(queueName(REQUESTS), [request], partition);
+    return pop(request.replyTo, AWAIT_REPLY);
+  });
+}
+
+export function requestByPushNext(run) {
+  requestWith(run, (request, partition) =>
+    pushNext(queueName(REQUESTS), request, partition, request.replyTo, AWAIT_REPLY),
+  );
+}
+
 // Calls have no partition, so each responder has a service of its own to spread them over the shards.
 function serviceOf(responder) {
   return queueName(`service-${responder}`);
 }
 
-// Pops a batch, pushes each reply and acks the batch, until all requesters have finished.
-export function respondByPushAndPop(run) {
+// Calls `step`, which returns whether it found a request, until all requesters have finished.
+function respondWith(run, step) {
   joinRun(run);
-  const queue = queueName(REQUESTS);
   const deadline = Date.now() + RUN_TIMEOUT_MS;
-  let done = 0;
-  while (done < REQUESTERS) {
-    const batch = pop(queue, { group: GROUP, batch: BATCH, wait: true, timeout: IDLE_MS });
-    if (batch.length === 0) {
-      done = countDone();
-    } else {
-      for (const { payload } of batch) push(payload.replyTo, [{ square: payload.n * payload.n }]);
-      ack(queue, GROUP, batch);
-    }
+  while (step(queueName(REQUESTS)) || countDone() < REQUESTERS) {
     if (Date.now() > deadline) {
       expect("all requesters finish", false);
       return;
     }
   }
   finished();
+}
+
+// Pops a batch, pushes each reply and acks the batch.
+export function respondByPushAndPop(run) {
+  respondWith(run, (queue) => {
+    const batch = pop(queue, { group: GROUP, batch: BATCH, wait: true, timeout: IDLE_MS });
+    for (const { payload } of batch) push(payload.replyTo, [{ square: payload.n * payload.n }]);
+    if (batch.length > 0) ack(queue, GROUP, batch);
+    return batch.length > 0;
+  });
+}
+
+// Takes each request with the reply to the previous one.
+export function respondByPushNext(run) {
+  const next = { group: GROUP, autoAck: true, wait: true, timeout: IDLE_MS };
+  let request;
+  respondWith(run, (queue) => {
+    const messages = request
+      ? pushNext(request.replyTo, { square: request.n * request.n }, null, queue, next)
+      : pop(queue, next);
+    request = messages[0]?.payload;
+    return request !== undefined;
+  });
 }
 
 // Makes one call at a time. Its last call tells its responder that it has finished.

@@ -174,8 +174,9 @@ export function getPlain(path) {
   expect(`${path} returns 200`, http.get(`${BROKER_URL}${path}`).status === 200);
 }
 
-function post(verb, content, status) {
-  return body(verb, http.post(`${BASE}/${verb}`, JSON.stringify(content), JSON_BODY), status);
+function post(verb, content, status, query = "") {
+  const options = query ? { ...JSON_BODY, tags: { name: verb } } : JSON_BODY;
+  return body(verb, http.post(`${BASE}/${verb}${query}`, JSON.stringify(content), options), status);
 }
 
 export function configure(queue, options) {
@@ -193,10 +194,21 @@ export function callService(queue, payload) {
   return post("request", { queue, payload, timeoutMs: POLL_TIMEOUT_MS }, 200).payload;
 }
 
+function popQuery(queue, parameters) {
+  const query = Object.entries(parameters).map(([name, value]) => `&${name}=${value}`);
+  return `?queue=${queue}${query.join("")}`;
+}
+
 // Returns the popped messages. `parameters` become the query string.
 export function pop(queue, parameters) {
-  const query = Object.entries(parameters).map(([name, value]) => `&${name}=${value}`);
-  return get(`pop?queue=${queue}${query.join("")}`).messages;
+  return get(`pop${popQuery(queue, parameters)}`).messages;
+}
+
+// Pushes one message, and in the same request pops from `source` like `pop`.
+export function pushNext(queue, payload, partition, source, parameters) {
+  const response = post("push/next", { queue, partition, messages: [{ payload }] }, 200, popQuery(source, parameters));
+  expect("the message is stored and the pop runs", response.pushed === 1 && !response.popError);
+  return response.messages;
 }
 
 export function ack(queue, group, messages, status = "completed") {

@@ -39,11 +39,14 @@ local function post(verb, body)
   return wrk.format("POST", wire.base .. "/" .. verb, post_headers, body)
 end
 
+local function push_body(queue, partition)
+  local field = partition and string.format('"partition":"%s",', partition) or ""
+  return string.format('{"queue":"%s",%s"messages":[{"payload":%s}]}', queue, field, wire.payload)
+end
+
 -- `partition` is optional.
 function wire.push(queue, partition)
-  local field = partition and string.format('"partition":"%s",', partition) or ""
-  local body = '{"queue":"%s",%s"messages":[{"payload":%s}]}'
-  return post("push", string.format(body, queue, field, wire.payload))
+  return post("push", push_body(queue, partition))
 end
 
 function wire.request(queue)
@@ -53,14 +56,22 @@ end
 
 -- `more` is appended to the query string, for example "&autoAck=true". The pop waits, because it
 -- can overtake the push that another connection has sent for it.
-function wire.pop(queue, more)
-  local path = wire.base .. "/pop?queue=" .. queue .. "&group=g&wait=true&timeout=20000" .. more
-  return wrk.format("GET", path, wire.headers())
+local function pop_query(queue, more)
+  return "?queue=" .. queue .. "&group=g&wait=true&timeout=20000" .. more
 end
 
-function wire.ack(queue, id)
-  local body = '{"queue":"%s","group":"g","acks":[{"id":"%s"}]}'
-  return post("ack", string.format(body, queue, id))
+function wire.pop(queue, more)
+  return wrk.format("GET", wire.base .. "/pop" .. pop_query(queue, more), wire.headers())
+end
+
+function wire.push_next(queue, more)
+  return post("push/next" .. pop_query(queue, more), push_body(queue))
+end
+
+-- With `next_queue`, the request also pops from that queue.
+function wire.ack(queue, id, next_queue)
+  local route = next_queue and "ack/next" .. pop_query(next_queue, "") or "ack"
+  return post(route, string.format('{"queue":"%s","group":"g","acks":[{"id":"%s"}]}', queue, id))
 end
 
 -- Returns the message id if the body is the first delivery of one wire.push() message, else nil.

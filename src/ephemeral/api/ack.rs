@@ -18,7 +18,7 @@ use queen_types::{GroupName, RequestError};
 /// A parsed body, before validation.
 #[derive(Default, JsonSchema)]
 #[schemars(rename = "EphemeralAck")]
-struct AckBody<'a> {
+pub(super) struct AckBody<'a> {
     #[schemars(with = "String", length(min = 1))]
     queue: Option<Cow<'a, str>>,
     /// The consumer group. Defaults to `__QUEUE_MODE__`.

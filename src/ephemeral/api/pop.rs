@@ -81,7 +81,13 @@ pub(super) fn response_bytes(popped: &Popped) -> usize {
 }
 
 pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
-    put(out, "{\"queue\":\"");
+    put(out, "{");
+    write_members(popped, out);
+}
+
+/// Appends the body without its opening brace.
+pub(super) fn write_members(popped: &Popped, out: &mut BytesMut) {
+    put(out, "\"queue\":\"");
     put(out, &escape(&popped.queue));
     put(out, "\",\"messages\":[");
     let mut shared = BytesMut::new();

@@ -9,7 +9,7 @@
 //! must run it. `execute` starts it on this broker. Its result, whether immediate or picked up later
 //! by `event_loop`, leaves through `respond`. `session_driver` does the work of `handler` for the frames of a
 //! WebSocket, and `calls` for calls over HTTP, with `event_stream` for streamed replies.
-//! `links` carries the messages of calls between brokers.
+//! `links` carries the messages of calls between brokers, and `next_pop` adds a pop to a push or an ack.
 
 mod activity;
 mod audit;
@@ -21,6 +21,7 @@ mod execute;
 pub(super) mod forwarding;
 pub(super) mod handler;
 mod links;
+mod next_pop;
 pub(super) mod offload;
 pub(super) mod push_run;
 mod respond;

@@ -19,6 +19,7 @@ mod listing;
 mod long_poll;
 mod memory;
 mod names;
+mod next_pop;
 mod options;
 mod oversized_batches;
 mod partitions;

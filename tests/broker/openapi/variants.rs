@@ -33,7 +33,8 @@ fn send(broker: &Broker, sample: &Sample, body: &str) -> Response {
 
 impl Document {
     fn body_schema(&self, sample: &Sample) -> &Value {
-        let segments = || sample.target.split('/');
+        let path = sample.target.split('?').next().unwrap_or_default();
+        let segments = || path.split('/');
         let found = self.operations().find(|(method, pattern, _)| {
             let mut pairs = pattern.split('/').zip(segments());
             method == sample.method

@@ -1,0 +1,211 @@
+//! Runs the pop of `push/next` and `ack/next`, once their push or ack has succeeded.
+//!
+//! Both parts are ordinary commands, which use the id of the client's request in turn. Each can thus
+//! run on any shard or broker. Only the core with the client's connection knows that they belong
+//! together: `handler` starts the request here, and `respond` passes the result of each part here
+//! instead of sending it.
+
+use std::cell::RefCell;
+
+use hashbrown::HashMap;
+
+use super::forwarding::internal_request;
+use super::handler::RequestHandler;
+use super::respond::{INLINE_RESPONSE_BYTES_MAX, UnsentDelivery};
+use crate::core::{Response, Submission};
+use crate::routing::router::{Intent, Route};
+use crate::routing::routes::EPHEMERAL_POP;
+use queen_api::{ApiError, JSON, Request};
+use queen_ephemeral::api::Response as EphemeralResponse;
+use queen_ephemeral::api::next::FirstResult;
+use queen_http::{EncodedResponse, ResponseHead, write_head};
+use queen_net::HttpService;
+use queen_runtime as runtime;
+use queen_types::limits::UNBUDGETED_BYTES;
+use queen_types::{RequestId, TenantId};
+
+/// The unfinished requests of one core that end with a pop.
+#[derive(Default)]
+pub(super) struct NextPops(RefCell<HashMap<RequestId, Stage>>);
+
+enum Stage {
+    /// The push or ack is running.
+    First { tenant: TenantId, query: Box<[u8]>, is_half_closed: bool },
+    /// The pop is running.
+    Pop(FirstResult),
+}
+
+impl NextPops {
+    /// Must precede the start of the first part.
+    pub(super) fn insert(&self, request_id: RequestId, request: &Request<'_>) {
+        let (tenant, query) = (request.tenant, request.raw_query.into());
+        self.0
+            .borrow_mut()
+            .insert(request_id, Stage::First { tenant, query, is_half_closed: false });
+    }
+
+    #[inline]
+    pub(super) fn contains(&self, request_id: RequestId) -> bool {
+        let stages = self.0.borrow();
+        !stages.is_empty() && stages.contains_key(&request_id)
+    }
+
+    /// Ends a request, so that its pop does not start.
+    pub(super) fn remove(&self, request_id: RequestId) {
+        self.0.borrow_mut().remove(&request_id);
+    }
+
+    /// Remembers a half-close for a pop that has yet to start.
+    pub(super) fn half_close(&self, request_id: RequestId) {
+        if let Some(Stage::First { is_half_closed, .. }) = self.0.borrow_mut().get_mut(&request_id)
+        {
+            *is_half_closed = true;
+        }
+    }
+
+    /// Returns the previous stage, or `None` if the client has left.
+    fn begin_pop(&self, request_id: RequestId, first: FirstResult) -> Option<Stage> {
+        let mut stages = self.0.borrow_mut();
+        Some(std::mem::replace(stages.get_mut(&request_id)?, Stage::Pop(first)))
+    }
+
+    /// Ends a request. If its pop has started, returns the result of its first part.
+    fn finish(&self, request_id: RequestId) -> Option<FirstResult> {
+        match self.0.borrow_mut().remove(&request_id)? {
+            Stage::Pop(first) => Some(first),
+            Stage::First { .. } => None,
+        }
+    }
+
+    fn is_in_first_part(&self, request_id: RequestId) -> bool {
+        matches!(self.0.borrow().get(&request_id), Some(Stage::First { .. }))
+    }
+}
+
+fn encode(response: &Response<'_>) -> EncodedResponse {
+    EncodedResponse::new(0, |style, out| response.append(style, out))
+}
+
+impl RequestHandler {
+    /// Like [`Self::submit`], but a push or an ack that succeeds is followed by the request's pop.
+    #[inline(never)]
+    pub(super) fn submit_then_pop<'a>(
+        &self,
+        route: &Route,
+        request: &Request<'_>,
+        first: Result<Intent<'a>, ApiError>,
+        request_id: RequestId,
+    ) -> Submission<Response<'a>> {
+        self.next_pops.insert(request_id, request);
+        match self.submit(route, request, first, request_id) {
+            Submission::Ready(part) if part.cost_bytes() <= INLINE_RESPONSE_BYTES_MAX => {
+                self.on_part(request_id, part)
+            }
+            // The pop that follows may wait.
+            Submission::Brief => Submission::Pending,
+            outcome => outcome,
+        }
+    }
+
+    /// Takes the result of either part, and returns the state of the whole request.
+    fn on_part<'a>(&self, request_id: RequestId, part: Response<'a>) -> Submission<Response<'a>> {
+        if let Response::Ephemeral(EphemeralResponse::Pushed(_) | EphemeralResponse::Acked(..)) =
+            part
+        {
+            return self.start_pop(request_id, FirstResult(encode(&part).body()));
+        }
+        Submission::Ready(match (self.next_pops.finish(request_id), part) {
+            (None, part) | (_, part @ Response::Ephemeral(EphemeralResponse::Gone)) => part,
+            (Some(first), Response::Ephemeral(EphemeralResponse::Popped(popped))) => {
+                Response::Ephemeral(EphemeralResponse::Next(Box::new((first, popped))))
+            }
+            (Some(first), error) => Response::Json(first.with_pop_error(&encode(&error).body())),
+        })
+    }
+
+    /// Like [`Self::on_part`] for a result that has come later, and sends the response if it is complete.
+    #[inline(never)]
+    pub(super) fn on_deferred_part(&self, request_id: RequestId, part: Response<'_>) {
+        self.send_if_ready(request_id, self.on_part(request_id, part));
+    }
+
+    /// The same for a result that another broker or an offload thread has encoded. Returns `delivery`
+    /// if the connection has closed.
+    #[inline(never)]
+    pub(super) fn on_encoded_part(
+        &self,
+        request_id: RequestId,
+        part: EncodedResponse,
+        mut delivery: Option<UnsentDelivery>,
+    ) -> Option<UnsentDelivery> {
+        let has_succeeded = matches!(part.status(), 200 | 201);
+        if has_succeeded && self.next_pops.is_in_first_part(request_id) {
+            let connections = self.connections.clone();
+            // The caller may be a peer link, which cannot take a request while it handles a response.
+            runtime::spawn(async move {
+                let handler = connections.service();
+                let outcome = handler.start_pop(request_id, FirstResult(part.body()));
+                handler.send_if_ready(request_id, outcome);
+            });
+            return delivery;
+        }
+        let Some(first) = self.next_pops.finish(request_id).filter(|_| !part.is_nothing()) else {
+            return self.responder().write_to_client(request_id, part, delivery);
+        };
+        if !has_succeeded {
+            let response = first.with_pop_error(&part.body()).encode();
+            return self.responder().write_to_client(request_id, response, delivery);
+        }
+        // The comma after the first part replaces the opening brace of the pop's body.
+        let members = part.body().slice(1..);
+        let body_bytes = first.0.len() + members.len();
+        self.connections.respond_shared(request_id, Some(members), |style, out| {
+            write_head(out, &ResponseHead::new(200, JSON, style), body_bytes);
+            first.put_start(out);
+            delivery.take()
+        });
+        delivery
+    }
+
+    fn send_if_ready(&self, request_id: RequestId, outcome: Submission<Response<'_>>) {
+        if let Submission::Ready(response) = outcome {
+            self.responder().send(request_id, response);
+        }
+        // No connection is dispatching, so nothing else would act on what the pop has caused.
+        self.with_core(|_, _| ());
+    }
+
+    /// Starts the pop, as if the client had sent it now.
+    fn start_pop(
+        &self,
+        request_id: RequestId,
+        first: FirstResult,
+    ) -> Submission<Response<'static>> {
+        // A long wait must not hold the budget of a large push. The results of acks are about as large
+        // as their request, so its charge stands for them.
+        if first.0.len() <= UNBUDGETED_BYTES {
+            self.connections.release_body(request_id);
+        }
+        let Some(Stage::First { tenant, query, is_half_closed }) =
+            self.next_pops.begin_pop(request_id, first)
+        else {
+            return Submission::Ready(Response::Ephemeral(EphemeralResponse::Gone));
+        };
+        // The token was checked for both parts before the first one started.
+        let request = Request {
+            raw_query: &query,
+            pop_default_timeout_ms: self.router.pop_default_timeout_ms,
+            ..internal_request(tenant, EPHEMERAL_POP.pattern, b"")
+        };
+        let intent = EPHEMERAL_POP.decode(&request, |tenant| self.registry.admits(tenant));
+        match self.submit(EPHEMERAL_POP, &request, intent, request_id).map(Response::into_owned) {
+            Submission::Ready(response) => self.on_part(request_id, response),
+            waiting => {
+                if is_half_closed {
+                    self.on_half_close(request_id);
+                }
+                waiting
+            }
+        }
+    }
+}

@@ -12,15 +12,15 @@ API = "/api/v1/ephemeral"
 MESSAGE_ID = re.compile(rb'\{"id":"(e:[^"]+)"')
 
 
-def push(run: Run, client: Http, target: dict[str, object], payloads: Sequence[bytes]) -> Requests:
-    """`target` has the fields beside `messages`."""
+def push(run: Run, client: Http, target: dict[str, object], payloads: Sequence[bytes], suffix: str = "") -> Requests:
+    """`target` has the fields beside `messages`, and `suffix` follows the route."""
     ttl = b',"ttlMs":90000' if run.random.random() < 0.03 else b""
     fields = run.payloads.encode(target)[1:-1]
     space = b" " if b": " in fields else b""
     messages = (b"," + space).join(b'{"payload":%s%s%s}' % (space, payload, ttl) for payload in payloads)
     if run.random.random() < 0.1:
-        return client.post(f"{API}/push", b'{"messages":%s[%s],%s%s}' % (space, messages, space, fields))
-    return client.post(f"{API}/push", b'{%s,%s"messages":%s[%s]}' % (fields, space, space, messages))
+        return client.post(f"{API}/push{suffix}", b'{"messages":%s[%s],%s%s}' % (space, messages, space, fields))
+    return client.post(f"{API}/push{suffix}", b'{%s,%s"messages":%s[%s]}' % (fields, space, space, messages))
 
 
 def bounded_targets(run: Run, client: Http, queues: int) -> list[dict[str, object]]:
@@ -77,10 +77,10 @@ def batched_pushes(run: Run) -> None:
     repeat(run, clients, [[batch(client) for _ in run.times(20)] for client in clients], 100)
 
 
-def ack(run: Run, client: Http, fields: dict[str, object], popped: bytes) -> Requests:
+def ack(run: Run, client: Http, fields: dict[str, object], popped: bytes, suffix: str = "") -> Requests:
     status = b',"status":"completed"' if run.random.random() < 0.5 else b""
     acks = b",".join(b'{"id":"%s"%s}' % (each, status) for each in MESSAGE_ID.findall(popped))
-    return client.post(f"{API}/ack", b'%s,"acks":[%s]}' % (run.payloads.encode(fields)[:-1], acks))
+    return client.post(f"{API}/ack{suffix}", b'%s,"acks":[%s]}' % (run.payloads.encode(fields)[:-1], acks))
 
 
 class Consumer:
@@ -142,6 +142,29 @@ def long_polls(run: Run) -> None:
         for consumer in consumers:
             body = consumer.receive()
             expect(len(json.loads(body)["messages"]) == 1, body)
+
+
+def next_pops(run: Run) -> None:
+    """Pairs of clients exchange messages with `push/next`, and ack them with `ack/next`."""
+    clients = run.clients(8)
+    inboxes = [run.name() for _ in clients]
+    for index in run.times(600):
+        has_acks = index % 2 == 0
+        query = "&wait=true&timeout=60000" + ("" if has_acks else "&autoAck=true")
+        pushes = [
+            push(run, client, {"queue": inboxes[at ^ 1]}, run.payloads.choose(1), f"/next?queue={inboxes[at]}{query}")
+            for at, client in enumerate(clients)
+        ]
+        popped = exchange(clients, pushes)
+        for body in popped:
+            expect(body.count(b'"attempts":') == 1, body)
+        if has_acks:
+            acks = [
+                ack(run, client, {"queue": inbox}, body, f"/next?queue={inbox}")
+                for client, inbox, body in zip(clients, inboxes, popped)
+            ]
+            for body in exchange(clients, acks):
+                expect(body.count(b'"acked"') == 1, body)
 
 
 def short_connections(run: Run) -> None:

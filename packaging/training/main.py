@@ -31,6 +31,7 @@ IN_MEMORY: list[Workload] = [
     ephemeral.pops,
     ephemeral.acks,
     ephemeral.long_polls,
+    ephemeral.next_pops,
     ephemeral.short_connections,
     sessions.calls,
     sessions.calls_to_several_workers,

@@ -25,14 +25,14 @@ jobs:
       # The tests use io_uring, mount file systems, and keep databases in /dev/shm.
       options: --privileged --init --shm-size 4g --ulimit memlock=-1
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       # Steps run as root, the workspace belongs to the runner's user, and the checkout action trusts it
       # only during its own step.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       # The scripts install k6, cargo-deny and actionlint from conda-forge.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none

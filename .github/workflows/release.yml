@@ -39,7 +39,7 @@ jobs:
       # Docker's default profile blocks io_uring, which the training must use.
       options: --security-opt seccomp=unconfined
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: rustup component add llvm-tools
@@ -52,7 +52,7 @@ jobs:
         run: |
           glibc=$(tar -xzOf dist/queen-*.tar.gz --wildcards '*/INSTALL.txt' | grep -o 'glibc [0-9.]* or later')
           grep -F "$glibc" docs/operations/deployment.md
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.architecture }}
           path: dist
@@ -71,7 +71,7 @@ jobs:
       contents: read
       packages: write
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: docker build -f packaging/Dockerfile -t queen .
@@ -97,10 +97,10 @@ jobs:
     env:
       GH_TOKEN: ${{ github.token }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           path: built
       - name: Combine the artifacts

@@ -3,7 +3,7 @@
 # Run with --stop-timeout 80, because a stopping broker waits up to 70 s for calls.
 # docs/operations/deployment.md states what has been tested.
 
-FROM rust:1-bookworm AS binary
+FROM rust:1.100-bookworm AS binary
 RUN rustup component add llvm-tools
 WORKDIR /src
 COPY . .

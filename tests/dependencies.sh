@@ -4,6 +4,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
+# The newest version that could be installed from conda-forge. Compiling another takes minutes.
 readonly version=0.19 fetch_timeout_s=30
 prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/cargo-deny")
 PATH=$PATH:$prefix/bin

@@ -9,7 +9,7 @@ require_venv
 venv=$target_dir/schemathesis
 [ -d "$venv" ] || python3 -m venv "$venv"
 # Both versions determine the requests that a seed produces.
-"$venv/bin/python" -m pip install --quiet --disable-pip-version-check schemathesis==4.32.5 hypothesis==6.179.0
+"$venv/bin/python" -m pip install --quiet --disable-pip-version-check schemathesis==4.32.5 hypothesis==6.187.2
 
 source tests/support/broker.sh
 

@@ -84,7 +84,7 @@ install_nss_wrapper() {
     apt_install libnss-wrapper
 }
 
-# The published SDK, our library, and what its examples need.
+# The published SDK, our library, and what its examples need. Django 6 needs Python 3.12, and Debian 12 has 3.11.
 install_python_packages() {
   local venv=$PWD/tests/clients/.venv
   require_venv || return 1
@@ -92,7 +92,7 @@ install_python_packages() {
   { [ -x "$venv/bin/pip" ] || python3 -m venv "$venv"; } &&
     "$venv/bin/python" -m pip install --quiet --disable-pip-version-check queen-mq==2.6.0 --editable clients/python \
       gunicorn==27.0.1 uvicorn==0.59.1 pytest==9.2.0 opentelemetry-sdk==1.46.2 \
-      django==5.2.20 fastapi==0.171.0 gevent==26.9.0 pyuwsgi==2.0.31 pydantic==2.14.4 'numpy>=2.2,<3'
+      django==5.2.20 fastapi==0.172.0 gevent==26.9.0 pyuwsgi==2.0.31 pydantic==2.14.4 'numpy>=2.2,<3'
 }
 
 install_node_packages() {

@@ -134,7 +134,6 @@ fixtures! {
     opens_0_6_0: "0.6.0",
     opens_0_7_3: "0.7.3",
     opens_0_7_5: "0.7.5",
-    opens_schema_22: "schema_22",
     opens_schema_23: "schema_23",
     opens_schema_30: "schema_30",
 }

@@ -59,6 +59,8 @@ def main():
             broker.wait_for_database()
             checks = scenario.write(broker, scenario.TENANTS)
             save(broker, staged)
+        # Keeps their SQL out of searches.
+        subprocess.check_call(["gzip", "--no-name", *staged.glob("*.sql"), *staged.glob("*.dump")])
         lines = [{"commit": arguments.commit, "settings": settings}, *checks]
         (staged / "checks.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
         shutil.copytree(staged, fixture)

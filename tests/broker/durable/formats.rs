@@ -69,9 +69,17 @@ pub(crate) fn fixture_names() -> Vec<String> {
     Vec::from_iter(entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()))
 }
 
+/// The dumps are compressed, which keeps their old SQL out of searches.
+fn decompress(fixture: &str, name: &str) -> Vec<u8> {
+    let path = fixtures_dir().join(fixture).join(name);
+    let output = Command::new("zcat").arg(path).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    output.stdout
+}
+
 /// The statements that create a fixture's database.
 pub(crate) fn database_sql(fixture: &str) -> String {
-    fs::read_to_string(fixtures_dir().join(fixture).join("database.sql")).unwrap()
+    String::from_utf8(decompress(fixture, "database.sql.gz")).unwrap()
 }
 
 /// Starts a broker on `database` and a copy of the fixture's spool, and runs all checks.
@@ -104,9 +112,12 @@ fn assert_opens(fixture: &str) {
     // The prototype has no command for backups.
     if fixture != "prototype" {
         let database = Database::create();
+        let scratch = DataDir::empty();
+        let backup = scratch.root().join("backup.dump");
+        fs::write(&backup, decompress(fixture, "backup.dump.gz")).unwrap();
         let output = Command::new(env!("CARGO_BIN_EXE_queen"))
             .arg("restore")
-            .arg(fixtures_dir().join(fixture).join("backup.dump"))
+            .arg(backup)
             .env("DATABASE_URL", database.url())
             .output()
             .unwrap();

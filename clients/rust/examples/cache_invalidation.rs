@@ -1,6 +1,6 @@
 //! Evicts a changed key from every cache.
 //!
-//! Usage: `cargo run -p queen-rpc --example cache_invalidation [URL]`
+//! Usage: `cargo run --example cache_invalidation [URL]`
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};

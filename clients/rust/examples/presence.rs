@@ -1,6 +1,6 @@
 //! Follows the users who are in a room.
 //!
-//! Usage: `cargo run -p queen-rpc --example presence [URL]`
+//! Usage: `cargo run --example presence [URL]`
 
 use queen_rpc::{Client, Error, Member, MemberEvent, Options};
 use serde_json::json;

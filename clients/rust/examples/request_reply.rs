@@ -1,6 +1,6 @@
 //! Calls a service.
 //!
-//! Usage: `cargo run -p queen-rpc --example request_reply [URL]`
+//! Usage: `cargo run --example request_reply [URL]`
 
 use std::time::Duration;
 

@@ -18,6 +18,7 @@ from statistics import median
 from subprocess import check_output, run
 
 import report
+from harness import HarnessError, create_certificate
 from replay import take_turns
 from report import PARTS, ROOT, UNRELEASED, build_label, describe_ratio, number
 from systems import (
@@ -25,15 +26,14 @@ from systems import (
     PYTHON_SDK,
     TARGET,
     TLS,
+    TLS_KEY,
     TONIC,
     Nats,
     Nginx,
     Pgmq,
     Redis,
-    RunError,
     build,
     build_tuned,
-    create_certificate,
     find_nginx,
     find_redis,
     install_pgmq,
@@ -273,7 +273,7 @@ def prepare_systems(options):
         systems["nginx"] = Nginx(options.nginx or find_nginx())
     if "tls" in options.workloads:
         TLS.mkdir(parents=True, exist_ok=True)
-        create_certificate(TLS)
+        create_certificate(TLS, TLS_KEY)
     if "durable" in options.workloads:
         install_pgmq()
         systems["pgmq"] = Pgmq(options.broker, clients, options.data_dir)
@@ -308,7 +308,7 @@ def main():
         print(f"==> {time.monotonic() - started_s:.0f} s: {part}", flush=True)
         try:
             rows = measure_part(options, part, systems, baseline, other_builds)
-        except RunError as error:
+        except HarnessError as error:
             # The other parts are saved, so only this one has to be repeated.
             print(error, file=sys.stderr)
             failed.append(part)

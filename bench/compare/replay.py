@@ -13,7 +13,8 @@ from statistics import mean
 from subprocess import PIPE, Popen
 from typing import IO, NamedTuple
 
-from systems import CPUS, HOST, RunError, Server
+from harness import HOST, HarnessError
+from systems import CPUS, Server
 
 WARMUP_S = 0.15
 TURN_S = 0.04
@@ -103,7 +104,7 @@ class Replay:
         totals = [list(map(float, stdout.readline().split())) for _, stdout in self.pipes]
         server_busy = (self.server.cpu_ns() - cpu_before_ns) / (time.monotonic_ns() - started_ns) / len(self.pipes)
         if not all(totals):
-            raise RunError("the generator failed")
+            raise HarnessError("the generator failed")
         rates, generator_busy = zip(*totals)
         return Result(sum(rates), 100 * server_busy, 100 * mean(generator_busy))
 

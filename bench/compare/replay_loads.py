@@ -1,27 +1,24 @@
 """The loads of the part `replay`. Each starts one system and its generators, for `replay.take_turns`."""
 
-import json
 import re
 import socket
-import struct
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
-from http.client import HTTPConnection
 from itertools import count, cycle, islice
 from random import Random
 from typing import Any
 
+from harness import TIMEOUT_S, HarnessError, Session, wait_until
+from harness.frames import CALL, JSON, Frame, encode_frames
 from replay import Plan, Protocol, Replay, Step, connect, start_generators
-from replay_requests import API, GROUP, Http, Lists, Payload, Streams, command, payloads, records
+from replay_requests import GROUP, Http, Lists, Payload, Streams, command, payloads, records
 from scaling import owner
-from systems import CPUS, HOST, FixedResponse, RunError, Server
+from systems import CPUS, FixedResponse, Server
 
 # The messages of a load before it repeats. With many more, the generator would wait for memory.
 MESSAGES = 4096
 PUSHES_PER_TRIM = 256
-TIMEOUT_S = 60
 
 
 def small_records(_random: Random) -> bytes:
@@ -44,7 +41,7 @@ def send_until(connection: socket.socket, request: bytes, expected: bytes) -> No
         while expected not in response and (received := connection.recv(4096)):
             response += received
     if expected not in response:
-        raise RunError(f"expected {expected!r}, but received {response!r}")
+        raise HarnessError(f"expected {expected!r}, but received {response!r}")
     # The generator needs a blocking socket.
     connection.settimeout(None)
 
@@ -130,23 +127,17 @@ class Cycles:
                 yield replay
 
 
-def websocket_message(opcode: int, body: bytes) -> bytes:
-    """The mask is zero."""
-    if len(body) < 126:
-        return struct.pack("!BB4x", opcode, 0x80 | len(body)) + body
-    if len(body) < 1 << 16:
-        return struct.pack("!BBH4x", opcode, 0xFE, len(body)) + body
-    return struct.pack("!BBQ4x", opcode, 0xFF, len(body)) + body
-
-
-def open_session(server: Server, *operations: dict[str, object]) -> socket.socket:
-    connection = connect(server)
-    headers = "host: localhost\r\nconnection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13"
-    handshake = f"GET {API}/session HTTP/1.1\r\n{headers}\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
-    send_until(connection, handshake.encode(), b"\r\n\r\n")
-    for operation in ({"op": "connect", "id": 0, "version": 2}, *operations):
-        send_until(connection, websocket_message(0x81, json.dumps([operation]).encode()), b'"status":200')
-    return connection
+def open_session(server: Server, slots: int = 0) -> socket.socket:
+    """With `slots`, the session serves the queue `echo`."""
+    session = Session(server.url())
+    session.upgrade()
+    session.execute("connect", id=0, version=2)
+    if slots:
+        session.execute("serve", queue="echo", slots=slots)
+    session.input.close()
+    # The generator needs a blocking socket.
+    session.socket.settimeout(None)
+    return session.socket
 
 
 def subscribe(server: Server, subject: str) -> socket.socket:
@@ -171,11 +162,10 @@ class Calls:
                 calls = self.in_flight * (b"PUB echo %s.a %d\r\n%s\r\n" % (inbox.encode(), len(payload), payload))
             else:
                 plan = Plan(Protocol.SESSION_CALLS)
-                worker = open_session(server, {"op": "serve", "id": 1, "queue": "echo", "slots": self.in_flight})
+                worker = open_session(server, slots=self.in_flight)
                 caller = open_session(server)
-                # See docs/reference/sessions.md.
-                headers = (struct.pack("<BBH5I", 1, 1, 4, n, 0, 60_000, 0, len(payload)) for n in range(self.in_flight))
-                calls = websocket_message(0x82, b"".join(header + b"echo" + payload for header in headers))
+                call = Frame(CALL, JSON, value=60_000, name=b"echo", payload=payload)
+                calls = encode_frames(call._replace(id=number) for number in range(self.in_flight))
             plan.add([[Step(b"")], [Step(calls)]], [worker, caller])
             with start_generators(system.clients["generator"], server, [plan]) as replay:
                 yield replay
@@ -183,16 +173,14 @@ class Calls:
 
 def connect_to_shards(server: Server, per_shard: int) -> list[list[socket.socket]]:
     """Returns connections by shard. The broker chooses the shard, and only its gauge shows which."""
-    with closing(HTTPConnection(HOST, server.port, timeout=TIMEOUT_S)) as monitor:
+    with closing(server.http(keep_alive=True)) as monitor:
 
         def wait_for_counts(total: int) -> list[float]:
-            deadline_s = time.monotonic() + TIMEOUT_S
-            while time.monotonic() < deadline_s:
-                monitor.request("GET", "/metrics/prometheus")
-                gauges = re.findall(rb"^queen_core_connections\S* (\S+)", monitor.getresponse().read(), re.M)
-                if sum(counts := list(map(float, gauges))) == total:
-                    return counts
-            raise RunError(f"the broker does not report {total} connections")
+            def read_counts() -> list[float] | None:
+                counts = list(map(float, re.findall(r"^queen_core_connections\S* (\S+)", monitor.metrics(), re.M)))
+                return counts if sum(counts) == total else None
+
+            return wait_until(read_counts, f"the broker reports {total} connections", interval_s=0)
 
         counts = wait_for_counts(1)
         by_shard: list[list[socket.socket]] = [[] for _ in counts]
@@ -228,7 +216,7 @@ class Crossings:
             requests, frames = (new - old for new, old in zip(server.core_totals("requests", "hops"), before))
         # A frame can carry a whole pipeline.
         if (frames > requests / 20) != system.crosses:
-            raise RunError(f"the queues are on the wrong shards: {requests:.0f} requests sent {frames:.0f} frames")
+            raise HarnessError(f"the queues are on the wrong shards: {requests:.0f} requests sent {frames:.0f} frames")
 
     def _steps(self, queue: str) -> list[Step]:
         push = Http().push(queue, [records()] * self.batch)

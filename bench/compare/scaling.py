@@ -8,7 +8,7 @@ import time
 from itertools import count
 from statistics import mean
 
-from systems import HOST, RunError
+from harness import HOST, HarnessError
 
 CONNECTIONS_PER_CPU = 32
 # Short enough for the warm-up to fill the queues.
@@ -82,5 +82,5 @@ def measure(run, placement, pipeline, acked_batch):
     tolerance = 0.2 if run.is_tiny else 0.02
     # The pushes of a pipeline may share their frames.
     if not (expected - tolerance) / pipeline <= crossed <= expected + tolerance:
-        raise RunError(f"{crossed:.0%} of the requests crossed shards instead of {expected:.0%}")
+        raise HarnessError(f"{crossed:.0%} of the requests crossed shards instead of {expected:.0%}")
     return requests, cpu_ns / requests / 1000

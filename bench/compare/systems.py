@@ -4,23 +4,20 @@ import json
 import os
 import re
 import shutil
-import socket
 import sys
 import tempfile
 import time
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from http.client import HTTPConnection
 from pathlib import Path
-from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired, check_call, check_output, run
-from urllib.parse import quote
+from subprocess import DEVNULL, PIPE, check_call, check_output, run
 
+from harness import HOST, Broker, HarnessError, Http, free_port, is_listening, running, temporary_directory, wait_until
 from report import ROOT
 
 CLIENTS = ROOT / "bench/compare/clients"
 GENERATOR = ROOT / "bench/compare/generator"
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
-HOST = "127.0.0.1"
 # For the environment of clients, so that no proxy is measured. Builds and installations may need the proxy.
 NO_PROXY = {"no_proxy": "*", "NO_PROXY": "*"}
 NATS_PY = "2.17.0"
@@ -31,6 +28,8 @@ PGMQ = TARGET / "pgmq"
 PGMQ_SQL = PGMQ / "pgmq/sql"
 # Has cert.pem and key.pem.
 TLS = TARGET / "bench-tls"
+# The kind of key determines the cost of a handshake.
+TLS_KEY = "rsa:2048"
 NATS_LIBRARIES = {
     "Rust": "async-nats " + re.search(r'async-nats = .*?"=(.+?)"', (CLIENTS / "Cargo.toml").read_text())[1],
     "Python": f"nats-py {NATS_PY}",
@@ -54,10 +53,6 @@ def one_cpu_per_core():
 CPUS = one_cpu_per_core()[:2]
 # Each has a shard and a load generator. A broker has at most 62 shards.
 SCALING_CPUS = one_cpu_per_core()[:62]
-
-
-class RunError(Exception):
-    """A server or client failed."""
 
 
 def build(workspace, target, binary, *flags, profile="release"):
@@ -112,12 +107,6 @@ def install_pgmq():
     install(PGMQ, PGMQ_PY, [sys.executable, "-m", "venv", venv], pip)
 
 
-def create_certificate(directory):
-    command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out cert.pem -subj /CN=queen"
-    extensions = f" -addext subjectAltName=IP:{HOST} -addext basicConstraints=critical,CA:FALSE"
-    check_call((command + extensions).split(), cwd=directory, stderr=DEVNULL)
-
-
 def check_bufferutil(library):
     """npm skips an optional package that fails to install, and `ws` then masks slowly in JavaScript."""
     is_native = "process.exit(+!`${require('bufferutil').mask}`.includes('[native code]'))"
@@ -169,18 +158,22 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
     return commands
 
 
-@contextmanager
+def on_cpus(cpus):
+    return ["taskset", "-c", ",".join(map(str, cpus))]
+
+
 def process(cpus, command, **options):
-    command = ["taskset", "-c", ",".join(map(str, cpus)), *map(str, command)]
-    with Popen(command, stdin=DEVNULL, text=True, **options) as child:
-        try:
-            yield child
-        finally:
-            # A killed broker would leave its PostgreSQL running.
-            child.terminate()
-            with suppress(TimeoutExpired):
-                child.wait(60)
-            child.kill()
+    return running([*on_cpus(cpus), *command], stdin=DEVNULL, **options)
+
+
+def silent_broker(program, cpus, settings):
+    return Broker(program, settings, prefix=on_cpus(cpus), stdout=DEVNULL, stderr=DEVNULL)
+
+
+def inherited_settings():
+    """The QUEEN_* variables of this process, except those that keep a temporary broker apart from others."""
+    own = ("QUEEN_BIND_ADDR", "QUEEN_DATA_DIR", "QUEEN_DURABLE", "QUEEN_READY_FILE")
+    return {name: value for name, value in os.environ.items() if name.startswith("QUEEN_") and name not in own}
 
 
 @dataclass
@@ -200,14 +193,8 @@ class Server:
         """For the hand-written clients. queen's use sessions."""
         return self.url().replace("http:", "ws:")
 
-    def get(self, path):
-        return self.request("GET", path)
-
-    def request(self, method, path, body=None):
-        connection = HTTPConnection(HOST, self.port, timeout=60)
-        connection.request(method, path, body)
-        with connection.getresponse() as response:
-            return response.status, response.read().decode()
+    def http(self, **options):
+        return Http(f"http://{HOST}:{self.port}", **options)
 
     def cpu_ns(self):
         total_ns = 0
@@ -222,19 +209,19 @@ class Server:
 
     def stable_resident_kib(self, period_s):
         """Waits until the resident set has stayed within 256 KiB for `period_s`."""
-        deadline_s = time.monotonic() + 60
-        previous = self.resident_kib()
-        while time.monotonic() < deadline_s:
+        samples = [self.resident_kib()]
+
+        def is_stable():
             time.sleep(period_s)
-            resident = self.resident_kib()
-            if abs(resident - previous) <= 256:
-                return resident
-            previous = resident
-        raise RunError("the server's resident set did not become stable")
+            samples.append(self.resident_kib())
+            return abs(samples[-1] - samples[-2]) <= 256
+
+        wait_until(is_stable, "the server's resident set is stable", interval_s=0)
+        return samples[-1]
 
     def core_totals(self, *counters):
         """Returns the sum of each counter over the shards."""
-        _, metrics = self.get("/api/v1/system/metrics")
+        metrics = self.http().fetch("GET", "system/metrics").body.decode()
         return [sum(map(float, re.findall(rf"^queen_core_{name}_total\S* (\S+)", metrics, re.M))) for name in counters]
 
     def frames_between_cores(self):
@@ -242,31 +229,15 @@ class Server:
 
     def declare_drop_oldest(self, queue, length):
         configuration = {"queue": queue, "options": {"maxLength": length, "policy": "dropOldest"}}
-        status, body = self.request("POST", "/api/v1/ephemeral/configure", json.dumps(configuration))
-        if status >= 300:
-            raise RunError(f"the queue could not be configured: {body}")
-
-
-def free_port():
-    with socket.create_server((HOST, 0)) as probe:
-        return probe.getsockname()[1]
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex((HOST, port)) == 0
+        self.http().post("ephemeral/configure", configuration)
 
 
 @contextmanager
-def listening(scheme, port, cpus, command, env, is_ready=lambda _server: True):
+def listening(scheme, port, cpus, command, env):
+    """Starts a server other than the broker."""
     with process(cpus, command, env=env, stdout=DEVNULL, stderr=DEVNULL) as child:
-        server = Server(scheme, port, child.pid)
-        deadline = time.monotonic() + 60
-        while not (is_listening(port) and is_ready(server)):
-            if child.poll() is not None or time.monotonic() > deadline:
-                raise RunError(f"the server did not start: {' '.join(child.args)}")
-            time.sleep(0.01)
-        yield server
+        wait_until(lambda: is_listening(port), "the server listens", process=child)
+        yield Server(scheme, port, child.pid)
 
 
 # A system has `start()`, which yields a `Server`, and `clients`, the command for each language.
@@ -279,12 +250,12 @@ class Queen:
     settings: dict = field(default_factory=dict)
     scheme: str = "http"
 
+    @contextmanager
     def start(self, shards=1, cpus=CPUS):
-        port = free_port()
-        env = {"PORT": str(port), "QUEEN_BIND_ADDR": HOST, "QUEEN_DURABLE": "off"}
         # Only the shard is pinned. The other threads are idle.
-        env |= {"QUEEN_SHARDS": str(shards), "QUEEN_PIN": str(CPUS[0]) if shards == 1 else "off"}
-        return listening(self.scheme, port, cpus, [self.program], env | self.settings)
+        settings = {"QUEEN_SHARDS": shards, "QUEEN_PIN": CPUS[0] if shards == 1 else "off"}
+        with silent_broker(self.program, cpus, settings | self.settings) as broker:
+            yield Server(self.scheme, broker.port, broker.process.pid)
 
 
 @dataclass
@@ -325,31 +296,24 @@ class DurableQueen:
 
     @contextmanager
     def start(self):
-        def is_ready(server):
-            return '"database":"connected"' in server.get("/health")[1] and server.get("/readyz")[0] == 200
+        with temporary_directory(self.data_dir) as directory:
+            defaults = dict.fromkeys(["QUEEN_DURABLE", "QUEEN_SHARDS", "QUEEN_PIN"])
+            with silent_broker(self.program, ALL_CPUS, defaults | {"QUEEN_DATA_DIR": directory / "data"}) as broker:
+                broker.wait_until_ready()
+                yield self.prepare(Server("durable", broker.port, broker.process.pid), broker)
 
-        port = free_port()
-        with tempfile.TemporaryDirectory(dir=self.data_dir) as directory:
-            # Under root, PostgreSQL runs as another user.
-            os.chmod(directory, 0o711)
-            env = {name: os.environ[name] for name in ("PATH", "QUEEN_PG_BIN")}
-            env |= {"PORT": str(port), "QUEEN_BIND_ADDR": HOST, "QUEEN_DATA_DIR": f"{directory}/data"}
-            with listening("durable", port, ALL_CPUS, [self.program], env, is_ready) as server:
-                yield self.prepare(server, Path(directory, "data"))
-
-    def prepare(self, server, _data):
+    def prepare(self, server, _broker):
         return server
 
 
 class Pgmq(DurableQueen):
     """Runs in the embedded PostgreSQL of an idle broker, so that the version and settings are queen's."""
 
-    def prepare(self, server, data):
-        socket_dir = (data / "socket-dir").read_text().strip()
-        server = replace(server, scheme="postgresql", address=f"queen@{quote(socket_dir, safe='')}/postgres")
+    def prepare(self, server, broker):
+        server = replace(server, scheme="postgresql", address=broker.database_url().partition("://")[2])
         psql = [f"{os.environ['QUEEN_PG_BIN']}/psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", "--single-transaction"]
         if run([*psql, "--file", PGMQ_SQL / "pgmq.sql", server.url()], env={}, stdout=DEVNULL).returncode:
-            raise RunError("pgmq could not be installed")
+            raise HarnessError("pgmq could not be installed")
         return server
 
     def version(self):

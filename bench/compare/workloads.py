@@ -19,10 +19,11 @@ from subprocess import PIPE
 from typing import Callable
 
 import scaling
+from harness import HarnessError
 from replay_loads import Calls, Crossings, Cycles, Pushes, large_records
 from replay_requests import random_json, varied_records
 from report import GENERATOR_BUSY, SERVER_BUSY
-from systems import ALL_CPUS, CLIENTS, CPUS, NATS_LIBRARIES, NO_PROXY, SCALING_CPUS, TLS, RunError, process
+from systems import ALL_CPUS, CLIENTS, CPUS, NATS_LIBRARIES, NO_PROXY, SCALING_CPUS, TLS, process
 
 PERCENTILES = (50, 90, 99)
 RATE = "round trips/s"
@@ -98,14 +99,14 @@ class Round:
 
     def read_line(self, client):
         def expire(_signal, _frame):
-            raise RunError(f"the client timed out: {' '.join(client.args)}")
+            raise HarnessError(f"the client timed out: {' '.join(client.args)}")
 
         signal.signal(signal.SIGALRM, expire)
         signal.alarm(int(self.duration_s) + TIMEOUT_S)
         line = client.stdout.readline()
         signal.alarm(0)
         if not line:
-            raise RunError(f"the client failed: {' '.join(client.args)}")
+            raise HarnessError(f"the client failed: {' '.join(client.args)}")
         return line
 
     @contextmanager
@@ -114,7 +115,7 @@ class Round:
             self.read_line(client)
             yield
             if client.poll() is not None:
-                raise RunError(f"the client failed: {' '.join(client.args)}")
+                raise HarnessError(f"the client failed: {' '.join(client.args)}")
 
     def read_latencies(self, client, counter=int):
         """Returns the sorted latencies, and the growth of `counter()`."""
@@ -129,7 +130,7 @@ class Round:
         """Like `read_latencies`, but requires some, and returns the growth per latency."""
         latencies, growth = self.read_latencies(client, counter)
         if not latencies:
-            raise RunError(f"the round was too short to measure: {' '.join(client.args)}")
+            raise HarnessError(f"the round was too short to measure: {' '.join(client.args)}")
         return latencies, growth / len(latencies)
 
     def load(self, role, url, count, counter, **parameters):
@@ -208,7 +209,7 @@ def calls_beside_fan_out(run):
         os.sched_setscheduler(background.pid, os.SCHED_IDLE, os.sched_param(0))
         latencies, _ = run.load("open-loop", server.url(), run.scaled(1000), server.cpu_ns)
         if background.poll() is not None:
-            raise RunError(f"the client failed: {' '.join(background.args)}")
+            raise HarnessError(f"the client failed: {' '.join(background.args)}")
         background.terminate()
         elapsed_s = time.monotonic() - started_s
         return percentiles(latencies) | {BACKGROUND: len(background.stdout.readlines()) * subscribers / elapsed_s}
@@ -287,7 +288,7 @@ def wrk_pushes(run):
         with process(CPUS[-1:], [*command, "--script", CLIENTS / "push.lua", server.url()], stdout=PIPE) as wrk:
             output = wrk.stdout.read()
     if not (rate := re.search(r"^errors: 0, rate: (\S+)", output, re.M)):
-        raise RunError(f"wrk failed:\n{output}")
+        raise HarnessError(f"wrk failed:\n{output}")
     return {REQUESTS: float(rate[1])}
 
 

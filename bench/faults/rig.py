@@ -5,19 +5,15 @@ the clients, so a routing rule here drops packets without telling either broker.
 """
 
 import asyncio
-import os
-import shutil
 import signal
-import time
 from pathlib import Path
 
 import aiohttp
+from harness import Broker, Postgres
+from harness import wait_until as wait_blocking
 
 PORT = 6632
 ROUTER = "10.0.0.1"
-START_TIMEOUT_S = 60
-# PostgreSQL does not run as root.
-UNPRIVILEGED = ["setpriv", "--reuid=nobody", "--regid=65534", "--clear-groups"]
 
 
 async def run(*command, **options):
@@ -30,12 +26,14 @@ async def ip(arguments):
     await run("ip", *arguments.split())
 
 
-async def wait_until(condition, timeout_s=START_TIMEOUT_S):
-    deadline = time.monotonic() + timeout_s
-    while not await condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"{condition.__qualname__} is still false after {timeout_s} s")
-        await asyncio.sleep(0.2)
+async def wait_until(condition):
+    """Awaits `condition` on this event loop, so that the load continues."""
+    loop = asyncio.get_running_loop()
+
+    def check():
+        return asyncio.run_coroutine_threadsafe(condition(), loop).result()
+
+    await asyncio.to_thread(wait_blocking, check, f"{condition.__qualname__} is true", interval_s=0.2)
 
 
 class HttpError(Exception):
@@ -65,39 +63,9 @@ class Host:
         await ip(f"-n {self.name} address flush dev eth0")
 
 
-class Postgres:
-    def __init__(self, dir, host=None):
-        self.dir = dir
-        self.address, self.prefix = (host.address, host.prefix) if host else (ROUTER, [])
-        dir.mkdir(0o700)
-        shutil.chown(dir, "nobody")
+class Member:
+    """A broker on its own host."""
 
-    async def tool(self, name, *arguments):
-        program = Path(os.environ["QUEEN_PG_BIN"], name)
-        env = {"PATH": os.environ["PATH"], "PGDATA": self.dir, "PGHOST": self.address, "PGUSER": "postgres"}
-        with open(self.dir.with_suffix(".log"), "ab") as log:
-            await run(*self.prefix, *UNPRIVILEGED, program, *arguments, env=env, cwd="/", stdout=log, stderr=log)
-
-    async def create(self):
-        await self.tool("initdb", "--username=postgres", "--encoding=UTF8", "--no-locale", "--no-sync")
-        (self.dir / "pg_hba.conf").write_text("host all,replication all all trust\n")
-        await self.start()
-
-    async def follow(self, primary):
-        """Starts this server as a synchronous standby. Once promoted, it commits alone."""
-        await self.tool("pg_basebackup", "-h", primary.address, "-D", self.dir, "-R", "--checkpoint=fast")
-        await self.start()
-        await primary.tool("psql", "-c", "ALTER SYSTEM SET synchronous_standby_names = '*'")
-        await primary.tool("pg_ctl", "reload")
-
-    async def start(self):
-        await self.tool("pg_ctl", "start", "-o", f"-h {self.address} -k ''")
-
-    async def stop(self):
-        await self.tool("pg_ctl", "stop", "--mode=immediate")
-
-
-class Broker:
     def __init__(self, rig, number):
         self.rig, self.host = rig, Host(number)
         self.url = f"http://{self.host.address}:{PORT}"
@@ -106,8 +74,9 @@ class Broker:
     async def start(self, **settings):
         servers = ",".join(server.address for server in self.rig.servers)
         env = {
-            "PATH": os.environ["PATH"],
-            "DATABASE_URL": f"postgres://postgres@{servers}/postgres?target_session_attrs=read-write",
+            "PORT": PORT,
+            "QUEEN_DURABLE": None,
+            "DATABASE_URL": f"postgres://queen@{servers}/postgres?target_session_attrs=read-write",
             "PG_SSLMODE": "disable",
             "QUEEN_BIND_ADDR": self.host.address,
             # Only this run can reach the private network.
@@ -118,16 +87,16 @@ class Broker:
             "QUEEN_PIN": "off",
             "QUEEN_SPIN_US": "0",
         }
-        with open(self.log, "ab") as log:
-            command = [*self.host.prefix, self.rig.options.broker]
-            # Linux may share the CPUs by session, and PostgreSQL starts one for each of its processes.
-            self.process = await asyncio.create_subprocess_exec(
-                *command, env=env | settings, stdout=log, stderr=log, start_new_session=True
-            )
+        # Linux may share the CPUs by session, and PostgreSQL starts one for each of its processes.
+        options = {"prefix": self.host.prefix, "log": self.log, "start_new_session": True}
+        self.broker = Broker(self.rig.options.broker, env | settings, **options)
+        self.broker.spawn()
+        self.process = self.broker.process
 
     async def stop(self, how=signal.SIGTERM):
         self.process.send_signal(how)
-        await self.process.wait()
+        await asyncio.to_thread(self.process.wait)
+        self.broker.close()
 
     async def restart(self):
         await self.stop()
@@ -162,7 +131,7 @@ class Broker:
 class Rig:
     def __init__(self, options, http):
         self.options, self.dir, self.http = options, options.dir, http
-        self.brokers = [Broker(self, number) for number in [1, 2, 3]]
+        self.brokers = [Member(self, number) for number in [1, 2, 3]]
         *self.healthy, self.third = self.brokers
         self.servers, self.rules = [], []
 
@@ -174,11 +143,12 @@ class Rig:
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
         for broker in self.brokers:
             await broker.host.create()
-        self.servers.append(Postgres(self.dir / "primary", self.third.host if third_has_primary else None))
-        await self.servers[0].create()
+        address, prefix = (self.third.host.address, self.third.host.prefix) if third_has_primary else (ROUTER, [])
+        self.servers.append(Postgres(self.dir / "primary", address, prefix=prefix))
+        await asyncio.to_thread(self.servers[0].create)
         if third_has_primary:
-            self.servers.append(Postgres(self.dir / "standby"))
-            await self.servers[1].follow(self.servers[0])
+            self.servers.append(Postgres(self.dir / "standby", ROUTER))
+            await asyncio.to_thread(self.servers[1].follow, self.servers[0])
         for broker in reversed(self.brokers) if third_leads else self.brokers:
             await broker.start()
             await wait_until(broker.is_ready)

@@ -50,27 +50,27 @@ async def wrong_address(rig):
 
 
 async def killed_without_database(rig):
-    await rig.servers[0].stop()
+    await asyncio.to_thread(rig.servers[0].close)
     await rig.third.stop(signal.SIGKILL)
     yield
-    await rig.servers[0].start()
+    await asyncio.to_thread(rig.servers[0].start)
     await rig.third.start()
 
 
 async def restarted_without_database(rig):
-    await rig.servers[0].stop()
+    await asyncio.to_thread(rig.servers[0].close)
     await rig.third.restart()
     yield
-    await rig.servers[0].start()
+    await asyncio.to_thread(rig.servers[0].start)
 
 
 async def host_with_primary(rig):
     primary, standby = rig.servers
     await rig.third.host.disconnect()
     await rig.third.stop(signal.SIGKILL)
-    await primary.stop()
+    await asyncio.to_thread(primary.close)
     await asyncio.sleep(30)
-    await standby.tool("pg_ctl", "promote")
+    await asyncio.to_thread(standby.run, "pg_ctl", "promote")
     yield
     await rig.third.host.connect()
     await rig.third.start()

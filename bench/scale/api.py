@@ -1,14 +1,14 @@
-"""A plain HTTP client, with a connection for each thread."""
+"""The HTTP API, with a connection for each thread."""
 
 import json
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
-from http.client import HTTPConnection, HTTPResponse
+from http.client import HTTPResponse
 from typing import Any, TypeVar
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
+from harness import Http, StatusError, wait_until
 from job import LONG_S
 
 T = TypeVar("T")
@@ -18,11 +18,13 @@ POLL_INTERVAL_S = 0.25
 
 
 def poll(read: Callable[[], T], is_done: Callable[[T], bool]) -> T:
-    """Returns the first value that is done, or the last before the deadline."""
-    deadline_s = time.monotonic() + LONG_S / 2
-    while not is_done(value := read()) and time.monotonic() < deadline_s:
-        time.sleep(POLL_INTERVAL_S)
-    return value
+    """Returns the first value that is done, even a false one such as 0."""
+
+    def read_if_done() -> tuple[T] | None:
+        value = read()
+        return (value,) if is_done(value) else None
+
+    return wait_until(read_if_done, "the broker has finished", timeout_s=LONG_S / 2, interval_s=POLL_INTERVAL_S)[0]
 
 
 def event_payloads(response: HTTPResponse) -> Iterator[Any]:
@@ -35,8 +37,7 @@ class Api(threading.local):
     """A path is relative to /api/v1, unless it starts with a slash."""
 
     def __init__(self, url: str) -> None:
-        self._address = urlsplit(url).netloc
-        self._connection = HTTPConnection(self._address, timeout=LONG_S)
+        self._http = Http(url, timeout_s=LONG_S, keep_alive=True)
 
     def get(self, path: str) -> Any:
         return self.send("GET", path)
@@ -45,8 +46,7 @@ class Api(threading.local):
         return self.send("POST", path, body)
 
     def send(self, method: str, path: str, body: object = None, headers: Mapping[str, str] | None = None) -> Any:
-        text = request(self._connection, method, path, body, headers or {}).read()
-        return json.loads(text) if text else None
+        return self._http.call(method, path, encode(body), headers)
 
     def pages(self, path: str, field: str) -> list[Any]:
         """Returns all rows of a listing. `path` must end where a parameter can follow."""
@@ -69,17 +69,12 @@ class Api(threading.local):
 
     @contextmanager
     def events(self, method: str, path: str, body: object = None) -> Iterator[HTTPResponse]:
-        with closing(HTTPConnection(self._address, timeout=LONG_S)) as connection:
-            with request(connection, method, path, body, {"Accept": "text/event-stream"}) as response:
-                yield response
+        http = Http(self._http.url, {"Accept": "text/event-stream"}, timeout_s=LONG_S)
+        with closing(http.send(method, path, encode(body))) as connection, connection.getresponse() as response:
+            if response.status >= 300:
+                raise StatusError(response.status, f"{method} {path}: {response.status} {response.read().decode()}")
+            yield response
 
 
-def request(
-    connection: HTTPConnection, method: str, path: str, body: object, headers: Mapping[str, str]
-) -> HTTPResponse:
-    content = None if body is None else json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
-    connection.request(method, path if path.startswith("/") else f"/api/v1/{path}", content, headers)
-    response = connection.getresponse()
-    if response.status >= 300:
-        raise OSError(f"{method} {path}: {response.status} {response.read().decode()}")
-    return response
+def encode(body: object) -> bytes | None:
+    return None if body is None else json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()

@@ -13,8 +13,9 @@ from pathlib import Path
 from subprocess import PIPE, Popen
 from typing import Any
 
+from harness import HarnessError
 from job import LONG_S, Job, Outcome
-from systems import NO_PROXY, RunError
+from systems import NO_PROXY
 from usage import Meter, Usage
 
 Command = Sequence[str | Path]
@@ -55,7 +56,7 @@ class ClientProcess:
     def _receive(self) -> Any:
         assert self._child.stdout
         if not select.select([self._child.stdout], [], [], LONG_S)[0]:
-            raise RunError(f"the client did not finish within {LONG_S} s")
+            raise HarnessError(f"the client did not finish within {LONG_S} s")
         if not (line := self._child.stdout.readline()):
-            raise RunError("the client has exited")
+            raise HarnessError("the client has exited")
         return json.loads(line)

@@ -9,9 +9,10 @@ from pathlib import Path
 from broker import broker_template
 from client_process import ClientProcess, Command
 from features import FEATURES
+from harness import HarnessError
 from measurement import Bench, Result
 from report import ROOT
-from systems import TARGET, RunError, build, prepare_clients
+from systems import TARGET, build, prepare_clients
 from table import format_table
 
 HERE = Path(__file__).resolve().parent
@@ -59,7 +60,7 @@ def select_rows(commands: dict[str, Command], pattern: str) -> list[tuple[str, s
             with ClientProcess(command) as client:
                 rows += [(feature, interface) for feature in client.features]
     if unknown := {feature for feature, _ in rows} ^ FEATURES.keys():
-        raise RunError(f"either missing from features.py, or in no client: {', '.join(sorted(unknown))}")
+        raise HarnessError(f"either missing from features.py, or in no client: {', '.join(sorted(unknown))}")
     rows.sort(key=lambda row: list(FEATURES).index(row[0]))
     return [row for row in rows if re.search(pattern, "/".join(row))]
 
@@ -73,7 +74,7 @@ def main() -> None:
     commands = client_commands(broker, rust_client)
     rows = select_rows(commands, options.rows)
     if not rows:
-        raise RunError("no row matches --rows")
+        raise HarnessError("no row matches --rows")
     results: list[Result] = []
     failures = []
     with broker_template(broker) as template:
@@ -83,18 +84,18 @@ def main() -> None:
             try:
                 results.append(bench.measure(feature, interface))
                 print(f"{results[-1].large.item_us:,.1f} µs, {results[-1].growth:.1f} times", file=sys.stderr)
-            except (RunError, OSError) as error:
+            except (HarnessError, OSError) as error:
                 print(f"failed: {error}", file=sys.stderr)
                 failures.append(f"{feature}/{interface}")
     print(format_table(results))
     if failures:
-        raise RunError(f"failed: {', '.join(failures)}")
+        raise HarnessError(f"failed: {', '.join(failures)}")
 
 
 if __name__ == "__main__":
     try:
         main()
-    except RunError as error:
+    except HarnessError as error:
         sys.exit(str(error))
     except KeyboardInterrupt:
         sys.exit(130)

@@ -3,11 +3,11 @@
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 
-from broker import Broker, BrokerMeter, Template
+from broker import BrokerMeter, Template
 from client_process import ClientProcess, Command
 from features import FEATURES
+from harness import Broker, HarnessError
 from job import Job, Outcome, generate_items, keys
-from systems import RunError
 from usage import Usage
 
 from api import Api
@@ -52,9 +52,9 @@ def check(job: Job, outcome: Outcome) -> None:
     if isinstance(outcome, list):
         if sorted(outcome) != sorted(keys(job.items)):
             missing = len(set(keys(job.items)) - set(outcome))
-            raise RunError(f"got {len(outcome)} keys for {len(job.items)} items, and {missing} are missing")
+            raise HarnessError(f"got {len(outcome)} keys for {len(job.items)} items, and {missing} are missing")
     elif outcome != len(job.items):
-        raise RunError(f"counted {outcome} of {len(job.items)} items")
+        raise HarnessError(f"counted {outcome} of {len(job.items)} items")
 
 
 def warm_ups(size: int) -> list[int]:

@@ -7,10 +7,11 @@ import sys
 from pathlib import Path
 from statistics import median
 
+from harness import HarnessError
 from report import ROOT
 from rig import CALLER_CPU, HAS_REAL_TIME, OTHER_CPUS, SHARD_CPU, start_broker
 from rows import ROWS
-from systems import TARGET, RunError, build
+from systems import TARGET, build
 
 LINE = "{:<16}{:>7}{:>8}{:>8}{:>8}{:>16}{:>8}  {}"
 
@@ -63,7 +64,7 @@ def main():
 if __name__ == "__main__":
     try:
         main()
-    except RunError as error:
+    except HarnessError as error:
         sys.exit(str(error))
     except KeyboardInterrupt:
         sys.exit(130)

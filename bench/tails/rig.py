@@ -3,14 +3,14 @@
 import json
 import os
 import signal
-import tempfile
-import time
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, run
 
-from systems import HOST, RunError, Server, create_certificate, one_cpu_per_core, process
+import harness
+from harness import HarnessError, create_certificate, temporary_directory, wait_until
+from systems import TLS_KEY, inherited_settings, on_cpus, one_cpu_per_core, process
 
 CORES = one_cpu_per_core()
 SHARD_CPU, CALLER_CPU = CORES[-1], CORES[0]
@@ -20,15 +20,6 @@ HAS_REAL_TIME = run(["chrt", "--fifo", "1", "true"], stderr=DEVNULL).returncode 
 # Either way the caller preempts the background load. Only the first also preempts PostgreSQL.
 CALLER_PRIORITY = ["chrt", "--fifo", "1"] if HAS_REAL_TIME else []
 BACKGROUND_PRIORITY = [] if HAS_REAL_TIME else ["chrt", "--idle", "0"]
-TIMEOUT_S = 60
-
-
-def wait_until(child, action, condition):
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while not condition():
-        if child.poll() is not None or time.monotonic() > deadline_s:
-            raise RunError(f"did not {action}: {' '.join(child.args)}\n{child.stderr.read() if child.stderr else ''}")
-        time.sleep(0.02)
 
 
 def report(child):
@@ -36,7 +27,7 @@ def report(child):
     output, errors = child.communicate()
     row = json.loads(output.splitlines()[0]) if output else None
     if not row or row["errors"]:
-        raise RunError(f"{' '.join(child.args)}\n{errors}")
+        raise HarnessError(f"{' '.join(child.args)}\n{errors}")
     return row
 
 
@@ -49,12 +40,12 @@ def interrupt(child):
 class Broker:
     """A running broker, and the executable that sends it load."""
 
-    server: Server
+    server: harness.Broker
     generator: Path
     certificate: Path
 
     def shard_threads(self):
-        for thread in Path(f"/proc/{self.server.pid}/task").iterdir():
+        for thread in Path(f"/proc/{self.server.process.pid}/task").iterdir():
             # A thread can exit after it has been listed.
             with suppress(OSError):
                 if (thread / "comm").read_text().startswith("shard-"):
@@ -64,7 +55,7 @@ class Broker:
         return sum(int((thread / "schedstat").read_text().split()[0]) for thread in self.shard_threads()) / 1e9
 
     def _bench(self, cpus, priority, arguments):
-        command = [*priority, self.generator, "bench", *arguments.split(), "--json", "--url", self.server.url()]
+        command = [*priority, self.generator, "bench", *arguments.split(), "--json", "--url", self.server.url]
         env = {"PATH": os.environ["PATH"], "SSL_CERT_FILE": str(self.certificate)}
         return process(cpus, command, env=env, stdout=PIPE, stderr=PIPE)
 
@@ -77,33 +68,32 @@ class Broker:
     def background(self, arguments, connections):
         """Yields `queen bench` once it has that many files open. Asking the broker would disturb it."""
         with self._bench(OTHER_CPUS, BACKGROUND_PRIORITY, arguments) as child:
-            wait_until(child, "connect", lambda: len(os.listdir(f"/proc/{child.pid}/fd")) > connections)
+            try:
+                wait_until(lambda: len(os.listdir(f"/proc/{child.pid}/fd")) > connections, "it connects", process=child)
+            except HarnessError as error:
+                child.kill()
+                raise HarnessError(f"{error}\n{child.stderr.read()}") from None
             yield child
 
 
 @contextmanager
 def start_broker(program, generator, settings):
     """Paths in `settings` are relative to a temporary directory, which has cert.pem and key.pem."""
-    with tempfile.TemporaryDirectory() as directory:
-        # Under root, PostgreSQL runs as another user.
-        os.chmod(directory, 0o711)
+    cpus = list(dict.fromkeys([SHARD_CPU, *OTHER_CPUS]))
+    env = inherited_settings() | {"QUEEN_LOG": "error", "QUEEN_SHARDS": "1", "QUEEN_PIN": ",".join(map(str, cpus))}
+    env |= settings
+    is_pinned = env["QUEEN_PIN"] != "off"
+    prefix = on_cpus(cpus if is_pinned else OTHER_CPUS)
+    with temporary_directory() as directory:
         if "QUEEN_TLS_CERT" in settings:
-            create_certificate(directory)
-        ready = Path(directory, "ready")
-        cpus = list(dict.fromkeys([SHARD_CPU, *OTHER_CPUS]))
-        env = {name: value for name, value in os.environ.items() if name == "PATH" or name.startswith("QUEEN_")}
-        env |= {"PORT": "0", "QUEEN_BIND_ADDR": HOST, "QUEEN_READY_FILE": str(ready), "QUEEN_LOG": "error"}
-        env |= {"QUEEN_DURABLE": "off", "QUEEN_DATA_DIR": f"{directory}/data"}
-        env |= {"QUEEN_SHARDS": "1", "QUEEN_PIN": ",".join(map(str, cpus))} | settings
-        is_pinned = env["QUEEN_PIN"] != "off"
-        with process(cpus if is_pinned else OTHER_CPUS, [program], env=env, cwd=directory) as child:
-            wait_until(child, "start", lambda: ready.exists() and ready.read_text())
-            scheme, _, port = ready.read_text().strip().split(":")
-            broker = Broker(Server(scheme, int(port), child.pid), generator, Path(directory, "cert.pem"))
-            if env["QUEEN_DURABLE"] == "on":
-                wait_until(child, "open its database", lambda: broker.server.get("/readyz")[0] == 200)
+            create_certificate(directory, TLS_KEY)
+        with harness.Broker(program, env, prefix=prefix, cwd=directory, stdout=None, stderr=None) as server:
+            broker = Broker(server, generator, directory / "cert.pem")
+            if env.get("QUEEN_DURABLE") == "on":
+                server.wait_until_ready()
             if not is_pinned:
-                wait_until(child, "start", lambda: len([*broker.shard_threads()]) == int(env["QUEEN_SHARDS"]))
+                shards = int(env["QUEEN_SHARDS"])
+                wait_until(lambda: len([*broker.shard_threads()]) == shards, "all shards run", process=server.process)
                 for thread in broker.shard_threads():
                     os.sched_setaffinity(int(thread.name), [SHARD_CPU])
             yield broker

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
 
-from rig import HAS_REAL_TIME, OTHER_CPUS, TIMEOUT_S, interrupt
-from systems import HOST, RunError
+from harness import HOST, TIMEOUT_S, HarnessError
+from rig import HAS_REAL_TIME, OTHER_CPUS, interrupt
 
 SESSIONS = 1000
 SERVICES = 50
@@ -52,8 +52,7 @@ def beside_bench(arguments, connections, broker, seconds):
 
 def beside_scrapes(path, broker, seconds):
     def scrape():
-        if broker.server.get(path)[0] != 200:
-            raise RunError(f"GET {path} failed")
+        broker.server.http.fetch("GET", path)
 
     # The calls give each service its series. A scrape affects p99 only if it is this frequent.
     with broker.background(f"request -t 1 -c {SERVICES} --queues 1 --rate 100 -d 1h", 2 * SERVICES):
@@ -78,7 +77,7 @@ def beside_handshakes(broker, seconds):
             for connection, hello in clients:
                 connection.sendall(hello)
             if not all(connection.recv(1 << 16).startswith(b"\x16") for connection, _ in clients):
-                raise RunError("the broker rejected a TLS handshake")
+                raise HarnessError("the broker rejected a TLS handshake")
 
     report, rate = calls_beside(broker, seconds, burst, 1)
     return report, rate * HANDSHAKES

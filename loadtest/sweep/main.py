@@ -4,7 +4,6 @@ import argparse
 import os
 import signal
 import sys
-import tempfile
 import time
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,8 +11,9 @@ from subprocess import STDOUT
 
 from chart import COLUMNS, draw, label
 from cpus import Sampler, divide, parse_list
+from harness import Broker, HarnessError
 from report import ROOT, write
-from systems import HOST, NO_PROXY, TARGET, RunError, build, process
+from systems import NO_PROXY, TARGET, build, inherited_settings, on_cpus, process
 from workloads import TITLES, command
 
 SAMPLE_S = 0.25
@@ -66,19 +66,9 @@ def logged(cpus, arguments, log, **options):
         yield child
 
 
-@contextmanager
-def running_broker(program, layout, directory):
-    ready, log = directory / "ready", directory / "broker.log"
-    env = {name: value for name, value in os.environ.items() if name == "PATH" or name.startswith("QUEEN_")}
-    env |= {"PORT": "0", "QUEEN_BIND_ADDR": HOST, "QUEEN_READY_FILE": str(ready), "QUEEN_DURABLE": "off"}
-    env |= {"QUEEN_SHARDS": str(layout.shards), "QUEEN_PIN": layout.pin}
-    with logged(layout.broker, [program], log, env=env) as broker:
-        deadline_s = time.monotonic() + 60
-        while not (ready.exists() and (url := ready.read_text().strip())):
-            if broker.poll() is not None or time.monotonic() > deadline_s:
-                raise RunError(f"the broker did not start:\n{log.read_text()}")
-            time.sleep(0.02)
-        yield broker, url
+def create_broker(program, layout):
+    settings = inherited_settings() | {"QUEEN_SHARDS": layout.shards, "QUEEN_PIN": layout.pin}
+    return Broker(program, settings, prefix=on_cpus(layout.broker), start_new_session=True)
 
 
 def show_progress(text):
@@ -89,20 +79,20 @@ def show_progress(text):
 def measure(name, layout, options, position):
     # Keeps the sampling off the shards' cores.
     os.sched_setaffinity(0, layout.load)
-    with tempfile.TemporaryDirectory() as path, running_broker(options.broker, layout, Path(path)) as (broker, url):
-        arguments, read = command(name, options, url, len(layout.load))
-        log = Path(path, "load.log")
-        sampler = Sampler(broker.pid, layout)
+    with create_broker(options.broker, layout) as broker:
+        arguments, read = command(name, options, broker.url, len(layout.load))
+        log = broker.directory / "load.log"
+        sampler = Sampler(broker.process.pid, layout)
         start_s = time.monotonic()
         with logged(layout.load, arguments, log, env=os.environ | NO_PROXY) as load:
             while load.poll() is None:
                 show_progress(f"[{position}] {name}, shards: {layout.shards}, {time.monotonic() - start_s:.0f} s")
                 time.sleep(SAMPLE_S)
-                if broker.poll() is not None:
-                    raise RunError(f"the broker exited:\n{Path(path, 'broker.log').read_text()}")
+                if broker.process.poll() is not None:
+                    raise HarnessError("the broker exited")
                 sampler.sample()
         if not (result := read(log.read_text(), load.returncode)):
-            raise RunError(f"{name} failed:\n{log.read_text()}")
+            raise HarnessError(f"{name} failed:\n{log.read_text()}")
     usage = sampler.usage(int(options.duration / SAMPLE_S) - 1)
     result.warnings += usage.warnings(layout)
     return result, usage
@@ -146,5 +136,5 @@ if __name__ == "__main__":
         signal.signal(kind, stop)
     try:
         sweep(read_options())
-    except RunError as error:
+    except HarnessError as error:
         sys.exit(f"sweep.sh: {error}")

@@ -1,22 +1,13 @@
 // @ts-check
 // The calls that the broker has rejected with `overloaded`, in one list for each service.
-//
-// A list lets its service have half as many calls at the broker as it had at the last rejection. A large
-// batch would otherwise keep the service's backlog full, which shuts out other callers. Below that limit,
-// each call that ends releases one that waits. The backlog can also be full of other clients' calls, so one
-// timer for each list releases calls up to the limit, and raises the limit while the broker accepts them.
-//
-// A call is *due* once half of the time that it had left at its rejection has passed. Calls are released in
-// that order, and a due call does not wait for the limit. While the broker rejects calls, each probe sends
-// only a few of the due ones.
+// docs/internals/dispatch.md describes the rules, which all three libraries share.
 
 import { backoffMs } from "./timers.js";
 
 // This many calls are not the cause of `overloaded`.
-const FEW_CALLS = 64;
-// Each probe doubles a lower limit. A higher one grows slowly, so that a batch leaves room in the default
-// backlog of 10,000 calls.
-const MANY_CALLS = 4096;
+const WINDOW_MIN = 64;
+// Probes leave room in the default backlog of 10,000 calls.
+const PROBED_WINDOW_MAX = 4096;
 const PROBE_INTERVAL_MIN_MS = 20;
 export const RESUBMIT_DELAY_MAX_MS = 250;
 
@@ -72,12 +63,12 @@ class WaitingList {
   /** The service's calls in progress, including those that wait. */
   started = 0;
   #heap = new CallHeap();
-  #limit = FEW_CALLS;
+  #window = WINDOW_MIN;
   #backoffs = 0;
   /** Since the last probe. */
   #wasRejected = false;
-  /** The calls to release in the next microtask. */
-  #vacancies = 0;
+  /** The sent calls that have ended, for the next microtask. */
+  #ended = 0;
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #timer;
   #probeAt = Infinity;
@@ -94,7 +85,7 @@ class WaitingList {
   add(call) {
     if (!this.#heap.calls.length) this.#backoffs = call.backoffs;
     this.#heap.add(call);
-    this.#limit = Math.max(this.#sent / 2, FEW_CALLS);
+    this.#window = Math.max(this.#sent >> 1, WINDOW_MIN);
     this.#wasRejected = true;
     if (call.dueAt < this.#probeAt) this.#scheduleProbe();
   }
@@ -104,30 +95,35 @@ class WaitingList {
     this.started--;
     if (call.heapIndex >= 0) this.#delete(call);
     // The signal or `close` that has ended this call may be about to end the waiting ones too.
-    else if (this.#heap.calls.length && !this.#vacancies++) queueMicrotask(() => this.#fillVacancies());
+    else if (this.#heap.calls.length && !this.#ended++) queueMicrotask(() => this.#replaceEnded());
   }
 
   releaseAll() {
     while (this.#heap.calls.length) this.#release();
   }
 
-  #fillVacancies() {
-    const vacancies = this.#vacancies;
-    this.#vacancies = 0;
-    for (let count = 0; count < vacancies; count++) {
-      if (this.#sent < this.#limit || this.#nextDueAt <= performance.now()) this.#release();
+  #replaceEnded() {
+    for (; this.#ended > 0; this.#ended--) {
+      // The later ones have yet to count as ended.
+      if (this.#sent + this.#ended <= this.#window) {
+        this.#window++;
+        this.#release();
+        this.#release();
+      } else if (this.#nextDueAt <= performance.now()) {
+        this.#release();
+      }
     }
   }
 
   #probe() {
-    if (!this.#wasRejected && this.#sent < this.#limit + 1) {
-      this.#limit = Math.max(Math.min(2 * this.#limit, MANY_CALLS), this.#limit + FEW_CALLS);
+    if (!this.#wasRejected && this.#sent <= this.#window && this.#window < PROBED_WINDOW_MAX) {
+      this.#window = Math.min(2 * this.#window, PROBED_WINDOW_MAX);
     }
-    const dueMax = this.#wasRejected ? FEW_CALLS : Infinity;
+    const dueMax = this.#wasRejected ? WINDOW_MIN : Infinity;
     this.#wasRejected = false;
     this.#backoffs++;
     this.#probeAt = Infinity;
-    while (this.#heap.calls.length && this.#sent < this.#limit) this.#release();
+    while (this.#heap.calls.length && this.#sent < this.#window) this.#release();
     const now = performance.now();
     for (let count = 0; count < dueMax && this.#nextDueAt <= now; count++) this.#release();
     if (this.#heap.calls.length) this.#scheduleProbe();
@@ -186,7 +182,7 @@ export class WaitingLists {
     if (!list.started) this.#lists.delete(call.name);
   }
 
-  /** For the end of a session, because the limits say nothing about the next broker. */
+  /** For the end of a session, because the windows say nothing about the next broker. */
   releaseAll() {
     for (const list of this.#lists.values()) list.releaseAll();
   }

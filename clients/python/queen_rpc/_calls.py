@@ -35,7 +35,7 @@ from ._protocol import (
     fail,
 )
 from ._timers import DeadlineTimer, backoff_s
-from ._waiting_lists import BURST_CALLS, WaitingLists
+from ._waiting_lists import WaitingLists
 
 TIMEOUT_S = 5
 MEMBERS_PER_PAGE = 1000
@@ -89,7 +89,6 @@ class Call:
     __slots__ = ("name", "body", "timeout", "session", "rejection", "backoffs", "ticket", "options")
     __slots__ += ("caller", "id", "deadline", "result", "reply_headers", "siblings", "is_nested")
     DEFAULT_TIMEOUT_S = TIMEOUT_S
-    CAN_BE_HELD = True
 
     def __init__(self, name, body, timeout, options=None):
         self.name = str.encode(name)
@@ -195,14 +194,10 @@ class Call:
             return fail(self.result, self.late_error())
         self.backoffs += 1
         if error.code == "overloaded":
-            self.caller.get_waiting_lists().add(self, self.due_at())
+            start_by = min(self.deadline, self.options.start_by) if self.options else self.deadline
+            self.caller.add_waiting(self, (monotonic() + start_by) / 2)
         else:
             self.result.get_loop().call_later(backoff_s(self.backoffs), self.resubmit)
-
-    def due_at(self):
-        """Its first wait counts from its start, so that it stays ahead of later calls that were not sent."""
-        start_by = min(self.deadline, self.options.start_by) if self.options else self.deadline
-        return ((monotonic() if self.backoffs > 1 else self.deadline - self.timeout) + start_by) / 2
 
     def resubmit(self):
         if not self.result.done() and (timeout := self.deadline - monotonic()) > 0:
@@ -217,7 +212,6 @@ class Call:
 
 class Publish(Call):
     __slots__ = ("ttl",)
-    CAN_BE_HELD = False
 
     def __init__(self, topic, payload, timeout, ttl):
         super().__init__(topic, (JSON | TTL, b"", encode(payload)), clamp(timeout))
@@ -236,7 +230,6 @@ class BroadcastRequest(Call):
     """Its `result` is set at the last outcome, whether or not the application has read them."""
 
     __slots__ = ("outcomes", "received", "recipients")
-    CAN_BE_HELD = False
 
     def __init__(self, service, payload, timeout, headers):
         super().__init__(service, request_body(payload, headers, BROADCAST), timeout)
@@ -286,7 +279,6 @@ class BroadcastRequest(Call):
 
 class MembersPage(Call):
     __slots__ = ()
-    CAN_BE_HELD = False
 
     def __init__(self, name, after, timeout):
         frame = {"op": "members", "queue": name, "limit": MEMBERS_PER_PAGE, "after": after}
@@ -299,7 +291,7 @@ class MembersPage(Call):
 
 
 class Caller:
-    """The calls in progress and their deadlines. Only a burst is held back, because the broker
+    """The calls in progress and their deadlines. Their number is not limited, because the broker
     cannot shed or reorder calls that wait in a client."""
 
     def __init__(self, connection):
@@ -323,7 +315,7 @@ class Caller:
             self.waiting_lists.on_started(call)
         if call.options:
             call.start_wait_limit()
-        if call.timeout and not (len(self.calls) > BURST_CALLS and self.hold(call)):
+        if call.timeout:
             self.connection.submit(call, call.timeout, len(self.calls) == 1)
         if call.deadline < self.timer.earliest:
             self.timer.set(call.deadline)
@@ -343,13 +335,9 @@ class Caller:
             if not self.calls:
                 self.waiting_lists = None
 
-    def hold(self, call):
-        """A routing key can lead to a free worker, and a wait limit gives priority, so the broker must decide."""
-        return call.CAN_BE_HELD and not call.options and self.get_waiting_lists().hold(call, call.due_at())
-
-    def get_waiting_lists(self):
+    def add_waiting(self, call, due_at):
         self.waiting_lists = self.waiting_lists or WaitingLists(self.calls)
-        return self.waiting_lists
+        self.waiting_lists.add(call, due_at)
 
     def expire(self, call):
         fail(call.result, call.timeout_error() if call.session else call.unsent_error())

@@ -1,17 +1,6 @@
 """The calls that the broker has rejected with `overloaded`, in one list for each service.
 
-A list lets its service have half as many calls at the broker as it had at the last rejection. A large
-batch would otherwise keep the service's backlog full, which shuts out other callers. Below that limit,
-each call that ends releases one that waits. The backlog can also be full of other clients' calls, so one
-timer for each list releases calls up to the limit, and raises the limit while the broker accepts them.
-
-A call is *due* once half of the time that it had left at its rejection has passed. Calls are released in
-that order, and a due call does not wait for the limit. While the broker rejects calls, each probe sends
-only a few of the due ones.
-
-A batch can be written in full before its first rejection is read. So the calls beyond a *burst limit* join
-the list unsent, and start a *trial*: the limit doubles at each probe but the first, until the broker
-rejects a call. During a trial, new calls join the list too, which keeps their order.
+docs/internals/dispatch.md describes the rules, which all three libraries share.
 """
 
 from asyncio import TimerHandle, get_running_loop
@@ -29,15 +18,10 @@ if TYPE_CHECKING:
     from ._calls import Call
 
 # This many calls are not the cause of `overloaded`.
-FEW_CALLS = 64
-# Each probe doubles a lower limit. A higher one grows slowly, so that a batch leaves room in the default
-# backlog of 10,000 calls.
-MANY_CALLS = 4096
-# The first burst limit. It exceeds the default backlog, so that a batch gets a rejection within it.
-BURST_CALLS = 12_288
+WINDOW_MIN = 64
+# Probes leave room in the default backlog of 10,000 calls.
+PROBED_WINDOW_MAX = 4096
 PROBE_INTERVAL_MAX_S = 0.25
-# This share of the limit beyond twice FEW_CALLS is released at once, so that the calls share a write.
-RELEASE_DIVISOR = 16
 # A ticket is a due time in microseconds, followed by a serial number of this many bits. A heap of tuples is slower.
 SERIAL_BITS = 40
 
@@ -48,43 +32,22 @@ class WaitingList:
         self._name = name
         self._started = started
         self._order: list[int] = []  # A heap of tickets, some of them removed.
-        self._first_due_at = inf  # No call is due before this, which is cheaper to check than the heap.
         self._serials = count(1)
-        self._vacancies = 0  # The ended calls that have yet to release one.
-        self._limit: float = FEW_CALLS
-        self._burst_limit: float = BURST_CALLS
-        self._is_trial = False
+        self._window = WINDOW_MIN
         self._backoffs = 0
         self._was_rejected = False  # Since the last probe.
         self._timer: TimerHandle | None = None
         self._probe_at = inf
 
     def add(self, call: "Call", due_at: float) -> None:
-        self._insert(call, due_at)
-        self._limit = max(self._sent() / 2, FEW_CALLS)
-        self._vacancies = 0
-        self._was_rejected = True
-        self._is_trial = False
-
-    def hold(self, call: "Call", due_at: float) -> bool:
-        if self._sent() <= self._burst_limit and not (self._is_trial and self.calls):
-            return False
-        if not self.calls:
-            self._limit = self._burst_limit
-            self._vacancies = 0
-            self._is_trial = self._was_rejected = True
-        self._insert(call, due_at)
-        return True
-
-    def _insert(self, call: "Call", due_at: float) -> None:
         if not self.calls:
             self.stop()
-            self._backoffs = max(call.backoffs, 1)
+            self._backoffs = call.backoffs
         call.ticket = (int(due_at * 1e6) << SERIAL_BITS) + next(self._serials)
         self.calls[call.ticket] = call
         heappush(self._order, call.ticket)
-        if due_at < self._first_due_at:
-            self._first_due_at = due_at
+        self._window = max(self._sent() // 2, WINDOW_MIN)
+        self._was_rejected = True
         if due_at < self._probe_at:
             self._schedule_probe()
 
@@ -94,14 +57,12 @@ class WaitingList:
             if len(self._order) > 2 * len(self.calls):
                 self._order = list(self.calls)
                 heapify(self._order)
-        elif self._first_due_at <= (now := monotonic()) and self._next_due_at() <= now:
+        elif self._sent() < self._window:
+            self._window += 1
             self._release()
-        elif self._sent() + self._vacancies < self._limit:
-            self._vacancies += 1
-            if self._vacancies > (self._limit - 2 * FEW_CALLS) / RELEASE_DIVISOR:
-                vacancies, self._vacancies = self._vacancies, 0
-                for _ in range(vacancies):
-                    self._release()
+            self._release()
+        elif self._next_due_at() <= monotonic():
+            self._release()
 
     def release_all(self) -> None:
         while self.calls:
@@ -113,16 +74,13 @@ class WaitingList:
             self._timer.cancel()
 
     def probe(self) -> None:
-        if not self._was_rejected and self._is_trial:
-            self._limit = self._burst_limit = 2 * self._limit
-        elif not self._was_rejected and self._sent() < self._limit + 1:
-            self._limit = max(min(2 * self._limit, MANY_CALLS), self._limit + FEW_CALLS)
-        due_left = FEW_CALLS if self._was_rejected else inf
+        if not self._was_rejected and self._sent() <= self._window < PROBED_WINDOW_MAX:
+            self._window = min(2 * self._window, PROBED_WINDOW_MAX)
+        due_left = WINDOW_MIN if self._was_rejected else inf
         self._was_rejected = False
-        self._vacancies = 0
         self._backoffs += 1
         self._probe_at = inf
-        while self.calls and self._sent() < self._limit:
+        while self.calls and self._sent() < self._window:
             self._release()
         now = monotonic()
         while due_left and self._next_due_at() <= now:
@@ -137,8 +95,7 @@ class WaitingList:
     def _next_due_at(self) -> float:
         while self._order and self._order[0] not in self.calls:
             heappop(self._order)
-        self._first_due_at = (self._order[0] >> SERIAL_BITS) / 1e6 if self._order else inf
-        return self._first_due_at
+        return (self._order[0] >> SERIAL_BITS) / 1e6 if self._order else inf
 
     def _release(self) -> None:
         while self._order:
@@ -158,23 +115,16 @@ class WaitingList:
 
 
 class WaitingLists:
-    """Exists from the first `overloaded` or burst until no call is in progress, so other calls are not counted."""
+    """Exists from the first `overloaded` until no call is in progress, so other calls are not counted."""
 
     def __init__(self, calls: Iterable["Call"]) -> None:
         self._started = Counter(call.name for call in calls)  # Includes the calls that wait.
         self._lists: dict[bytes, WaitingList] = {}
 
     def add(self, call: "Call", due_at: float) -> None:
-        self._list_of(call.name).add(call, due_at)
-
-    def hold(self, call: "Call", due_at: float) -> bool:
-        """Adds a call that has just started if it is beyond the burst limit, and returns whether it is."""
-        return self._list_of(call.name).hold(call, due_at)
-
-    def _list_of(self, name: bytes) -> WaitingList:
-        if name not in self._lists:
-            self._lists[name] = WaitingList(name, self._started)
-        return self._lists[name]
+        if call.name not in self._lists:
+            self._lists[call.name] = WaitingList(call.name, self._started)
+        self._lists[call.name].add(call, due_at)
 
     def on_started(self, call: "Call") -> None:
         self._started[call.name] += 1
@@ -191,7 +141,7 @@ class WaitingLists:
             self._lists.pop(name, None)
 
     def release_all(self) -> None:
-        """For the end of a session, because the limits say nothing about the next broker."""
+        """For the end of a session, because the windows say nothing about the next broker."""
         for waiting in self._lists.values():
             waiting.release_all()
             waiting.stop()

@@ -28,14 +28,10 @@ impl CallOptions {
         Ok(CallOptions { routing_key, start_by })
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.routing_key.is_none() && self.start_by.is_none()
-    }
-
     /// Returns the start of the frame's name for one attempt, which is empty without options. See
     /// "Options of a call" in docs/reference/sessions.md.
     pub(crate) fn encode(&self) -> Box<[u8]> {
-        if self.is_empty() {
+        if self.routing_key.is_none() && self.start_by.is_none() {
             return Box::default();
         }
         let max_wait_ms = self.start_by.map_or(0, left_ms);

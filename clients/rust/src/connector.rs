@@ -140,7 +140,7 @@ impl Connector {
     }
 
     /// Repeats an operation until it is executed, fails permanently or reaches its deadline.
-    /// After `overloaded`, or beyond a burst limit, a `call` waits in the list of its service.
+    /// After `overloaded`, a `call` waits in the list of its service.
     pub(crate) async fn retry<T, F: Future<Output = Result<T, Error>>>(
         self: &Arc<Self>,
         call: Option<&Call>,
@@ -150,15 +150,6 @@ impl Connector {
         let mut backoff = Backoff::default();
         let mut backoffs = 0;
         let mut reason = None;
-        let started = Instant::now();
-        let mut new_call = call.filter(|call| call.can_be_held());
-        // The first wait counts from the start, so that a rejected call stays ahead of later ones
-        // that were not sent.
-        let waiting = |call: &Call, backoffs| {
-            let since = if backoffs == 0 { started } else { Instant::now() };
-            let due_at = deadline - (deadline - since) / 2;
-            Waiting { service: ServiceKey::new(&call.content.name), due_at, backoffs }
-        };
         loop {
             let current = self.state().session.clone();
             let session = match current {
@@ -172,19 +163,12 @@ impl Connector {
                     Err(_) => break,
                 },
             };
-            if let Some(released) = new_call.take().and_then(|it| session.hold(|| waiting(it, 0))) {
-                drop(session);
-                if timeout_at(deadline, released).await.is_err() || Instant::now() >= deadline {
-                    return Err(Error::Unavailable("too many calls are in progress".to_owned()));
-                }
-                continue;
-            }
             match attempt(session).await {
                 Err(Error::Unavailable(latest)) => reason = Some(latest),
                 outcome => return outcome,
             }
             let rejected = call.filter(|_| reason.as_deref().is_some_and(is_overloaded));
-            match rejected.and_then(|call| self.add_waiting(&waiting(call, backoffs))) {
+            match rejected.and_then(|call| self.add_waiting(call, deadline, backoffs)) {
                 Some(released) => _ = timeout_at(deadline, released).await,
                 None => sleep_until(backoff.next_attempt().min(deadline)).await,
             }
@@ -196,9 +180,16 @@ impl Connector {
         Err(Error::Unavailable(reason.unwrap_or_else(|| "cannot connect in time".to_owned())))
     }
 
-    fn add_waiting(&self, call: &Waiting) -> Option<oneshot::Receiver<()>> {
+    fn add_waiting(
+        &self,
+        call: &Call,
+        deadline: Instant,
+        backoffs: u32,
+    ) -> Option<oneshot::Receiver<()>> {
         let session = self.state().session.clone()?;
-        session.add_waiting(call)
+        let service = ServiceKey::new(&call.content.name);
+        let due_at = deadline - (deadline - Instant::now()) / 2;
+        session.add_waiting(&Waiting { service, due_at, backoffs })
     }
 
     /// Returns the current session, or the result of the next attempt to open one.

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::broker_clock::BrokerClock;
 use crate::call_options::{CallOptions, left_ms};
-use crate::data::{BROADCAST, CALL, CANCEL, CREDIT, Content, FAILURE, Frame, Header, OPTIONS};
+use crate::data::{CALL, CANCEL, CREDIT, Content, FAILURE, Frame, Header, OPTIONS};
 use crate::heartbeat::Heartbeat;
 use crate::outbox::{Outbox, Outgoing};
 use crate::parent::Cancellation;
@@ -154,14 +154,6 @@ pub(crate) struct Call {
     pub(crate) cancellation: Option<Cancellation>,
 }
 
-impl Call {
-    /// A routing key can lead to a free worker, and a wait limit gives priority, so the broker must
-    /// decide about those calls.
-    pub(crate) fn can_be_held(&self) -> bool {
-        self.kind == CALL && self.flags & BROADCAST == 0 && self.options.is_empty()
-    }
-}
-
 impl Session {
     pub(crate) async fn call(self: Arc<Self>, call: &Call) -> Outcome {
         let (sender, outcome) = oneshot::channel();
@@ -189,32 +181,17 @@ impl Session {
     /// Returns a future that completes when the call is to be sent again, unless the session is
     /// retired.
     pub(crate) fn add_waiting(&self, call: &Waiting) -> Option<oneshot::Receiver<()>> {
-        self.enlist(|state| {
-            let sent = state.pending.values().map(|pending| pending.service);
-            Some(state.waiting_lists.add(call, sent, Instant::now()))
-        })
-    }
-
-    /// Like [`Self::add_waiting`] for a new call, if it is beyond its service's burst limit.
-    pub(crate) fn hold(&self, call: impl FnOnce() -> Waiting) -> Option<oneshot::Receiver<()>> {
-        self.enlist(|State { pending, waiting_lists, .. }| {
-            let call = waiting_lists.may_hold(pending.len()).then(call)?;
-            let sent = pending.values().map(|pending| pending.service);
-            waiting_lists.hold(&call, sent, Instant::now())
-        })
-    }
-
-    fn enlist<T>(&self, add: impl FnOnce(&mut State) -> Option<T>) -> Option<T> {
         let state = &mut *self.0.state();
         if state.is_retired {
             return None;
         }
         let next_probe = state.waiting_lists.next_probe;
-        let released = add(state);
+        let sent = state.pending.values().map(|pending| pending.service);
+        let released = state.waiting_lists.add(call, sent, Instant::now());
         if state.waiting_lists.next_probe != next_probe {
             self.0.has_earlier_deadline.notify_one();
         }
-        released
+        Some(released)
     }
 
     /// Queues a control frame at once, and returns a future of its result.
@@ -420,7 +397,7 @@ impl Shared {
         !mem::replace(&mut self.state().is_retired, true)
     }
 
-    /// For a retired session, because its limits say nothing about the next broker.
+    /// For a retired session, because its windows say nothing about the next broker.
     pub(crate) fn release_waiting_calls(&self) {
         self.state().waiting_lists = WaitingLists::default();
     }

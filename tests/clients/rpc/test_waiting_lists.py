@@ -124,27 +124,6 @@ def test_waiting_calls_and_streams_move_to_the_next_session(queen_url):
     run(queen_url, test)
 
 
-def test_calls_beyond_the_burst_limit_are_sent_once_and_in_order(queen_url, monkeypatch):
-    async def test(client, other):
-        # The limit would rise if the broker were slow to answer.
-        monkeypatch.setattr(WaitingList, "probe", lambda _: None)
-        monkeypatch.setattr("queen_rpc._calls.BURST_CALLS", 300, raising=False)
-        monkeypatch.setattr("queen_rpc._waiting_lists.BURST_CALLS", 300, raising=False)
-        await client.members("q")
-        sent, send = [], Call.send
-        monkeypatch.setattr(Call, "send", lambda call, *rest: sent.append(int(call.body[2])) or send(call, *rest))
-        tasks = start(client, "q", range(2000))
-        unheld = start(client, "q", [-1], routing_key="key") + start(client, "another", [-2])
-        await rejections(client, 301 - CAPACITY)
-        assert sent == [*range(300), -1, -2]
-        await cancel([*unheld, tasks.pop()])
-        await serve(other)
-        assert await asyncio.gather(*tasks) == list(range(1999))
-        assert sent[302:] == list(range(CAPACITY, 1999))
-
-    run(queen_url, test)
-
-
 def test_close_fails_waiting_calls(queen_url):
     async def test(client, _other):
         tasks = start(client, "q", range(500))
@@ -171,44 +150,32 @@ def released_by_probes(sent, waiting, due_at, probes):
     return asyncio.run(main())
 
 
-def test_limit_doubles_until_it_is_high():
-    assert released_by_probes(0, 5000, monotonic() + HOURS, 8) == [64, 128, 256, 512, 1024, 2048, 4096, 4160]
-
-
-def test_burst_limit_doubles_without_a_rejection():
-    async def main():
-        started = Counter[bytes]()
-        calls = WaitingList(b"q", started)
-        for _ in range(50_000):
-            started[b"q"] += 1
-            calls.hold(fake_call(), monotonic() + HOURS)
-        sent = [calls.probe() or 50_000 - len(calls.calls) for _ in range(4)]
-        return sent, calls.hold(fake_call(), monotonic() + HOURS)
-
-    assert asyncio.run(main()) == ([12_288, 24_576, 49_152, 50_000], False)
+def test_probes_double_the_window_until_it_is_large():
+    assert released_by_probes(0, 5000, monotonic() + HOURS, 8) == [64, 128, 256, 512, 1024, 2048, 4096, 4096]
 
 
 def test_all_due_calls_are_sent_once_the_rejections_stop():
     assert released_by_probes(CAPACITY, 1000, monotonic(), 2) == [64, 1000]
 
 
-def test_calls_are_released_in_groups_under_a_high_limit():
+@pytest.mark.parametrize(("due_in_s", "expected"), [(HOURS, [0] * 100 + [2, 4, 6]), (0, [1, 2, 3])])
+def test_each_end_releases_two_calls_within_the_window_and_a_due_one_beyond_it(due_in_s, expected):
     async def main():
-        started = Counter({b"q": 11_000})
+        started = Counter({b"q": 1200})
         calls = WaitingList(b"q", started)
         for _ in range(1000):
-            calls.add(fake_call(), monotonic() + HOURS)
-        left = []
-        for _ in range(5000 + 610):
+            calls.add(fake_call(), monotonic() + due_in_s)
+        released = []
+        for _ in expected:
             started[b"q"] -= 1
             calls.on_ended(SimpleNamespace(ticket=0))
-            left.append(len(calls.calls))
-        return set(left)
+            released.append(1000 - len(calls.calls))
+        return released
 
-    assert asyncio.run(main()) == {1000, 695, 390}
+    assert asyncio.run(main()) == expected
 
 
-@pytest.mark.parametrize("name", ["timers", "probes", "growth", "order", "ending"])
+@pytest.mark.parametrize("name", ["timers", "probes", "growth", "window", "order", "ending"])
 def test_javascript(queen_url, name):
     script = Path(__file__).with_name("waiting_lists.mjs")
     subprocess.run([os.getenv("QUEEN_TEST_NODE", "node"), script, queen_url, name], check=True, timeout=LONG)

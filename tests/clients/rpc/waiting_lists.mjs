@@ -80,8 +80,30 @@ const checks = {
       while (calls.some((call) => call.heapIndex >= 0)) await sleep(10);
       return sizes;
     }
-    assert.deepEqual(await bursts(0, 4200, HOURS_MS), [64, 64, 128, 256, 512, 1024, 2048, 64, 40]);
+    assert.deepEqual(await bursts(0, 4096, HOURS_MS), [64, 64, 128, 256, 512, 1024, 2048]);
     assert.deepEqual(await bursts(CAPACITY, 1000, 0), [64, 936]);
+  },
+
+  async window() {
+    /** Returns how many of 1,000 calls have been released after each group of the 200 sent ones has ended. */
+    async function releasedByEnds(groups, dueAt) {
+      let released = 0;
+      const resubmit = () => released++;
+      const calls = range(1200).map(() => ({ name: "q", backoffs: 0, dueAt, heapIndex: -1, resubmit }));
+      const lists = new WaitingLists(calls);
+      for (const call of calls.splice(200)) lists.add(call);
+      const counts = [];
+      for (const size of groups) {
+        for (const call of calls.splice(0, size)) lists.onEnded(call);
+        await null; // No timer can run meanwhile.
+        counts.push(released);
+      }
+      lists.releaseAll();
+      return counts;
+    }
+    assert.deepEqual(await releasedByEnds([100, 1, 1], HOURS_MS), [0, 2, 4]);
+    assert.deepEqual(await releasedByEnds([103], HOURS_MS), [6]);
+    assert.deepEqual(await releasedByEnds([1, 2], 0), [1, 3]);
   },
 
   async order() {

@@ -4,17 +4,17 @@ use std::ops::Range;
 use std::time::Duration;
 
 use queen_rpc::{Client, Error, Options, RequestOptions};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::fake_broker::{FakeBroker, FakeSession, each_fake};
+use super::fake_broker::{FakeSession, each_fake};
 use super::*;
 
 /// Half of it outlasts any test, so no call is sent merely because it is due.
 const HOURS: Duration = Duration::from_secs(7200);
-/// The lowest limit of a waiting list.
-const FEW_CALLS: usize = 64;
+/// The smallest window of a waiting list.
+const WINDOW_MIN: usize = 64;
 
 fn start_calls(client: &mut Driver, service: &str, payloads: Range<u32>) -> Vec<u64> {
     let timeout_ms = HOURS.as_millis() as u64;
@@ -71,37 +71,6 @@ fn rust_calls_and_streams_outlast_a_backlog_that_another_client_has_filled() {
 }
 
 #[test]
-fn rust_holds_back_a_burst_until_it_sees_no_rejection() {
-    const BURST_CALLS: usize = 12_288;
-    const CALLS: usize = BURST_CALLS + 500;
-    let fake = FakeBroker::start();
-    let url = fake.url.clone();
-    // With one thread, all calls start before the session's task runs.
-    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let caller = std::thread::spawn(move || {
-        runtime.block_on(async {
-            let client = Client::new(&[url], Options::default()).unwrap();
-            client.request::<usize>("first", 0, HOURS).await.unwrap();
-            let calls = (0..=CALLS).map(|payload| {
-                let (client, service) =
-                    (client.clone(), if payload < CALLS { "q" } else { "last" });
-                async move { client.request::<usize>(service, payload, HOURS).await }
-            });
-            JoinSet::from_iter(calls).join_all().await
-        })
-    });
-    let (mut session, _) = fake.accept();
-    let first = session.expect("call");
-    session.echo(&first);
-    let calls = expect_calls(&mut session, CALLS + 1);
-    assert_eq!(calls.iter().position(|call| call["name"] == "last"), Some(BURST_CALLS));
-    let batch = calls.iter().filter(|call| call["name"] == "q");
-    assert!(batch.enumerate().all(|(payload, call)| call["payload"] == payload));
-    drop(session);
-    caller.join().unwrap();
-}
-
-#[test]
 #[ignore = "needs python, node"]
 fn rejected_batch_does_not_wait_for_calls_to_another_service() {
     each_fake(|fake, client| {
@@ -113,10 +82,10 @@ fn rejected_batch_does_not_wait_for_calls_to_another_service() {
             session.fail(&call, 429, "overloaded");
         }
         // These are resent although no call has ended.
-        for call in expect_calls(&mut session, FEW_CALLS) {
+        for call in expect_calls(&mut session, WINDOW_MIN) {
             session.echo(&call);
         }
-        for _ in FEW_CALLS..tags.len() {
+        for _ in WINDOW_MIN..tags.len() {
             let call = session.expect("call");
             session.echo(&call);
         }

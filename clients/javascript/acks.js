@@ -23,9 +23,10 @@ export class SharedAcks {
 
   /** Resolves to the result of this ack, or rejects with the error of its request. */
   send(ack) {
-    const result = new Promise((resolve, reject) => this.#unsent.push({ ack, resolve, reject }));
+    const { promise, resolve, reject } = Promise.withResolvers();
+    this.#unsent.push({ ack, resolve, reject });
     if (!this.#isSending) this.#sendUnsent();
-    return result;
+    return promise;
   }
 
   async #sendUnsent() {

@@ -21,6 +21,8 @@ export { Job, Transaction } from "./transactions.js";
 
 const DEFAULT_URL = "http://127.0.0.1:6632";
 const CLOSE_TIMEOUT_MS = 70_000;
+// Some supported browsers lack the symbol.
+const ASYNC_DISPOSE = Symbol.asyncDispose ?? Symbol.for("Symbol.asyncDispose");
 // A segment that would be a wildcard in NATS or Redis.
 const WILDCARD = /(?:^|[.:/])[*>](?:$|[.:/])/;
 const CONCURRENCY_REQUIRED =
@@ -87,8 +89,7 @@ export class Client {
   /** Closes the client. Set by `run`. */
   #stopRun = null;
   #runError = null;
-  #onClosed;
-  #closed = new Promise((resolve) => (this.#onClosed = resolve));
+  #closed = Promise.withResolvers();
 
   constructor(urls, options = {}) {
     if (urls?.constructor === Object) [urls, options] = [undefined, urls];
@@ -218,13 +219,17 @@ export class Client {
     checkOptions(options, CLOSE_OPTIONS);
     this.#stopRun = () => this.close(options);
     const restoreSignals = platform.onStopSignal(this.#stopRun);
-    await this.#closed;
+    await this.#closed.promise;
     restoreSignals();
     if (this.#runError) throw this.#runError;
   }
 
   close(options) {
     return closeWith((timeoutMs) => this.#close(timeoutMs), this.#consumers, options);
+  }
+
+  [ASYNC_DISPOSE]() {
+    return this.close();
   }
 
   /** The name is valid, so this is no error for `onError`. */
@@ -263,7 +268,10 @@ export class Client {
     if (!options.concurrency) throw new TypeError(CONCURRENCY_REQUIRED);
     const worker = new Type(this.#connection, name, handler, options, this.#http);
     const close = await this.#start(worker, options.signal);
-    return { close: (options) => closeWith(close, [worker], options) };
+    return {
+      close: (options) => closeWith(close, [worker], options),
+      [ASYNC_DISPOSE]: () => closeWith(close, [worker]),
+    };
   }
 
   async #iterate(feed, signal) {
@@ -273,6 +281,7 @@ export class Client {
       next: () => feed.next(),
       return: () => iterator.close().then(() => ({ done: true })),
       [Symbol.asyncIterator]: () => iterator,
+      [ASYNC_DISPOSE]: () => iterator.close(),
     };
     return iterator;
   }
@@ -312,6 +321,6 @@ export class Client {
     await this.#calls.close(deadline - performance.now());
     await this.#http.close(deadline - performance.now());
     await this.#connection.close();
-    this.#onClosed();
+    this.#closed.resolve();
   }
 }

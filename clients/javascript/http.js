@@ -78,8 +78,7 @@ export class RequestLimit {
   async run(attempt, deadline, signal) {
     if (this.#inProgress < this.#max) this.#inProgress++;
     else {
-      let resume;
-      const resumed = new Promise((resolve) => (resume = resolve));
+      const { promise: resumed, resolve: resume } = Promise.withResolvers();
       this.#waiters.add(resume);
       await within(deadline - RETRY_TIME_MIN_MS - performance.now(), resumed, [signal]).catch(() => {});
       const hasSlot = !this.#waiters.delete(resume);

@@ -1,3 +1,5 @@
+/// <reference lib="esnext.disposable" />
+
 export interface ClientOptions {
   /**
    * A bearer token, or a function that returns one within 10 s. The client calls it before it first
@@ -111,7 +113,7 @@ export type MemberEvent<Label = unknown> =
   { type: "list"; members: Member<Label>[] } | { type: "joined" | "left"; member: Member<Label> };
 
 /** Leaving a `for await` loop closes the watch. */
-export interface MemberWatch<Label = unknown> extends AsyncIterableIterator<MemberEvent<Label>> {
+export interface MemberWatch<Label = unknown> extends AsyncIterableIterator<MemberEvent<Label>>, AsyncDisposable {
   /** The members as of the last event. */
   readonly members: Member<Label>[];
   /** Stops watching, and ends the iteration. */
@@ -139,7 +141,7 @@ export interface RequestContext {
   readonly replyHeaders: Record<string, string>;
 }
 
-export interface Service {
+export interface Service extends AsyncDisposable {
   /**
    * Stops taking requests and finishes those in progress. Inside one of its handlers it returns at
    * once, because it would wait for itself. After the handler's first `await`, that requires V8
@@ -153,7 +155,7 @@ export interface Service {
  * `break`, `return` or an exception in the body of a `for await` loop closes the subscription.
  * A `GapError`, or an exception from `onGap`, leaves it open: iterate again, or call `close`.
  */
-export interface Subscription<T> extends AsyncIterableIterator<T> {
+export interface Subscription<T> extends AsyncIterableIterator<T>, AsyncDisposable {
   /** Stops new deliveries. The iteration yields those already received, and then ends. */
   close(): Promise<void>;
 }
@@ -545,4 +547,6 @@ export class Client {
    * It then finishes publishes and writes, and fails other calls with `closed`.
    */
   close(options?: CloseOptions): Promise<void>;
+  /** Calls `close`, for `await using`. Services, workers, subscriptions and watches do the same. */
+  [Symbol.asyncDispose](): Promise<void>;
 }

@@ -46,5 +46,4 @@ export const platform = {
 };
 
 /** Returns 128 random bits in hexadecimal. */
-export const randomId = () =>
-  Array.from(platform.randomBytes(16), (byte) => byte.toString(16).padStart(2, "0")).join("");
+export const randomId = () => platform.randomBytes(16).toHex();

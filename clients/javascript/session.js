@@ -64,7 +64,7 @@ export class Session {
   #isFlushScheduled = false;
   #isRetired = false;
   #isClosed = false;
-  #onClosed;
+  #closed = Promise.withResolvers();
   #bytesRead;
   #silentTicks = 0;
   #connectTicks;
@@ -90,7 +90,7 @@ export class Session {
     };
     this.#socket.onclose = ({ code, reason }) => this.abort(reason || `closed with code ${code}`);
     this.#timer = setInterval(() => this.#tick(), TICK_MS);
-    this.closed = new Promise((resolve) => (this.#onClosed = resolve));
+    this.closed = this.#closed.promise;
     const connect = { op: "connect", id: this.#nextId(), version: VERSION, token, tenant };
     Object.assign(connect, LIBRARY, { name });
     if (platform.isBrowser) connect.browser = true;
@@ -353,7 +353,7 @@ export class Session {
     this.#listener.onClosed(this, error, this.#outbox.splice(0));
     for (const operation of this.#pending.values()) operation.fail(error);
     for (const member of this.#members.values()) member.onLost(error);
-    this.#onClosed();
+    this.#closed.resolve();
   }
 
   #closeError(reason) {

@@ -12,12 +12,12 @@ export const clampMs = (ms) => (ms > 0 ? Math.ceil(Math.min(ms, DURATION_MAX_MS)
 
 /** Waits for `promise`, but no longer than `timeoutMs`. Rejects if one of the `signals` is aborted. */
 export function within(timeoutMs, promise, signals = []) {
-  let timer, onAbort;
-  const limit = new Promise((resolve) => (timer = setTimeout(resolve, clampMs(timeoutMs))));
-  const aborted = new Promise((_, reject) => (onAbort = ({ target }) => reject(target.reason)));
+  const { promise: limit, resolve, reject } = Promise.withResolvers();
+  const timer = setTimeout(resolve, clampMs(timeoutMs));
+  const onAbort = ({ target }) => reject(target.reason);
   for (const signal of signals) signal?.addEventListener("abort", onAbort);
   for (const target of signals) if (target?.aborted) onAbort({ target });
-  return Promise.race([promise, limit, aborted]).finally(() => {
+  return Promise.race([promise, limit]).finally(() => {
     clearTimeout(timer);
     for (const signal of signals) signal?.removeEventListener("abort", onAbort);
   });

@@ -12,7 +12,8 @@ const UNKNOWN_LIFETIME_MS = 60_000;
 /** The time between `iat` and `exp` corrects for a local clock that is wrong. */
 function lifetimeMs(token) {
   try {
-    const { exp, iat } = JSON.parse(atob(token.split(".")[1].replace(/-/g, "+").replace(/_/g, "/")));
+    const claims = Uint8Array.fromBase64(token.split(".")[1], { alphabet: "base64url" });
+    const { exp, iat } = JSON.parse(new TextDecoder().decode(claims));
     const estimates = [1000 * exp - Date.now(), 1000 * (exp - iat)].filter((ms) => ms > 0);
     return estimates.length ? Math.min(...estimates) : UNKNOWN_LIFETIME_MS;
   } catch {

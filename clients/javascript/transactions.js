@@ -80,8 +80,7 @@ export function encodeTimer({ op, queue, payload = null, key: timerKey, delayMs,
   checkNames({ queue, key: timerKey });
   if (op === "cancelTimer") return { op: "cancel", queue, timerKey };
   partition ??= hashedPartition(timerKey);
-  const bytes = utf8.encode(toJson(payload));
-  const base64 = btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+  const base64 = utf8.encode(toJson(payload)).toBase64();
   return { op, queue, timerKey, delayMs, partition, ttlMs: encodeTtl(ttlMs), txn: randomId(), payload: base64 };
 }
 

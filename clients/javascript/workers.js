@@ -142,8 +142,9 @@ class Worker {
 
   /** Calls `run` with a new slot, which is free again when that has ended. */
   occupy(message, run) {
-    const slot = { message, controller: new AbortController(), isAcking: false };
-    slot.freed = new Promise((resolve) => (slot.free = resolve)).then(() => {
+    const { promise, resolve: free } = Promise.withResolvers();
+    const slot = { message, controller: new AbortController(), isAcking: false, free };
+    slot.freed = promise.then(() => {
       this.slots.delete(slot);
       this.#onSlotFreed?.();
     });

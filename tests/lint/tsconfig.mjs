@@ -5,8 +5,8 @@ import { resolve } from "node:path";
 
 const GLOBALS = {
   // The library and its examples also run in browsers.
-  node: { types: ["node"], lib: ["es2024", "esnext.disposable", "dom"] },
-  browser: { types: [], lib: ["es2024", "dom"] },
+  node: { types: ["node"], lib: ["es2024", "esnext.disposable", "esnext.typedarrays", "dom"] },
+  browser: { types: [], lib: ["es2024", "esnext.typedarrays", "dom"] },
   k6: { types: ["k6", resolve("tests/lint/k6.d.ts")], lib: ["es2024"] },
 };
 

@@ -2,7 +2,7 @@
 
 import { Client } from "queen-rpc";
 
-const client = new Client();
+await using client = new Client();
 
 // Other clients choose the labels, so a name can be missing.
 const name = ({ label }) => (typeof label?.name === "string" ? label.name : "anonymous");
@@ -22,4 +22,3 @@ for await (const { type, members, member } of await client.watchMembers("room.7"
     break;
   }
 }
-await client.close();

@@ -2,7 +2,6 @@
 
 import { Client } from "queen-rpc";
 
-const client = new Client();
+await using client = new Client();
 await client.serve("sum", ([a, b]) => a + b, { concurrency: 1 });
 console.log(`2 + 3 = ${await client.request("sum", [2, 3], { timeoutMs: 30_000 })}`);
-await client.close();

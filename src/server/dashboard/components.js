@@ -208,8 +208,7 @@ export const Action = (action) =>
   html`<button class=${action.destructive ? "bad" : null} onClick=${() => emit("action-open", action)}>${action.label}</button>`;
 
 /** `crypto.randomUUID` exists only on pages that come over HTTPS or from localhost. */
-const randomId = () =>
-  Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+const randomId = () => crypto.getRandomValues(new Uint8Array(16)).toHex();
 
 function Question({ subject, losses, onBack, onAgree }) {
   const back = useRef();

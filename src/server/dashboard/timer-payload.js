@@ -18,8 +18,7 @@ async function load(queue, timerKey) {
   if (!timer.found) return "The timer has fired or been cancelled.";
   if (timer.encrypted) return "Encrypted by its client.";
   if (timer.payloadZstd) return "Compressed by its client.";
-  const bytes = Uint8Array.from(atob(timer.payload), (character) => character.charCodeAt(0));
-  const text = new TextDecoder().decode(bytes) || "null";
+  const text = new TextDecoder().decode(Uint8Array.fromBase64(timer.payload)) || "null";
   try {
     JSON.parse(text);
   } catch {

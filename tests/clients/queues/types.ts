@@ -18,6 +18,14 @@ async function pay(job: Job<Order>) {
 const worker = await client.work("payments", pay, { concurrency: 8, leaseMs: 5000, timeoutMs: 60_000 });
 await worker.close({ timeoutMs: 1000 });
 
+{
+  await using scoped = new Client();
+  await using _service = await scoped.serve("sum", () => 1, { concurrency: 1 });
+  await using _worker = await scoped.work("payments", pay, { concurrency: 1 });
+  await using _subscription = await scoped.subscribe("news");
+  await using _watch = await scoped.watchMembers("news");
+}
+
 const job = new Job({ total: 1 }, { partition: "ada" });
 await pay(job);
 job.writes[0].op satisfies string;

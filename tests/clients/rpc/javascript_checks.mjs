@@ -971,6 +971,30 @@ const checks = {
     await failed;
   },
 
+  async awaitUsingCloses(client, name) {
+    const ended = [];
+    {
+      await using _service = await client.serve(name, echo, { concurrency: 1 });
+      await using subscription = await client.subscribe(name);
+      await using watch = await client.watchMembers(name);
+      await using scoped = new Client(url);
+      assert.equal((await scoped.members(name, LONG)).length, 2);
+      ended.push(subscription, watch, scoped);
+    }
+    const [subscription, watch, scoped] = ended;
+    assert.deepEqual(await client.members(name, LONG), []);
+    assert.deepEqual([await subscription.next(), await watch.next()], [{ done: true }, { done: true }]);
+    await assert.rejects(scoped.members(name), { code: "closed" });
+  },
+
+  async libraryLoadsWithoutAsyncDispose() {
+    const native = Symbol;
+    globalThis.Symbol = Object.assign((name) => native(name), { for: native.for });
+    const loading = import("../../../clients/javascript/client.js?without-async-dispose");
+    const { prototype } = (await loading.finally(() => (globalThis.Symbol = native))).Client;
+    assert.deepEqual(Object.getOwnPropertySymbols(prototype), [Symbol.for("Symbol.asyncDispose")]);
+  },
+
   async waitForABrokerEndsWithItsSignalOrTheClient() {
     const client = new Client("http://127.0.0.1:1", { onError() {} });
     const signal = AbortSignal.timeout(50);

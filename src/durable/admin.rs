@@ -21,7 +21,7 @@ use queen_types::TenantId;
 pub trait AdminOp: Debug + Send + Sync {
     /// The state that [`run`](AdminOp::run) may change. Requests that use it wait meanwhile, and
     /// the engine invalidates it afterwards.
-    fn scope(&self) -> Scope;
+    fn scope(&self) -> LockScope;
 
     /// The permissions that a token needs if it is limited to certain queues.
     fn permissions(&self) -> Vec<(Action, Target<'_>)>;
@@ -77,7 +77,7 @@ pub struct Rewind<'a> {
 /// Pushes continue during `Messages`, `Group` and `Cursors`. Their messages are newer than
 /// [`AdminContext::now_us`], and the operation must leave them pending.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub enum LockScope {
     /// Only data that the engine does not use, such as traces.
     None,
     DeadLetters,
@@ -109,7 +109,7 @@ pub struct AdminContext<'a> {
     pub tenant: TenantId,
     /// Engine time, in Unix microseconds.
     pub now_us: i64,
-    /// An unused id for a new group or query. Set for [`Scope::Cursors`] and [`Scope::StreamQuery`].
+    /// An unused id for a new group or query. Set for [`LockScope::Cursors`] and [`LockScope::StreamQuery`].
     pub new_id: Option<i64>,
     /// Lets an operation that reads in steps stop before its write.
     pub cancellation: &'a Cancellation,

@@ -1,6 +1,6 @@
 //! Character classes of the HTTP grammar, and scanners for runs of them.
 
-use super::simd::{self, Run};
+use super::simd::{self, ByteSet};
 
 #[derive(Clone, Copy)]
 enum Class {
@@ -58,13 +58,13 @@ pub(super) fn span(text: &[u8], class: &[bool; 256]) -> usize {
     text.iter().position(is_other).unwrap_or(text.len())
 }
 
-/// SIMD version of [`span`]. `run` is a subset of `class`, so the scan may stop early, at a byte
+/// SIMD version of [`span`]. `set` is a subset of `class`, so the scan may stop early, at a byte
 /// that is valid. The caller continues from there.
 #[inline]
-fn run_span(text: &[u8], run: Run, class: &[bool; 256]) -> usize {
+fn run_span(text: &[u8], set: ByteSet, class: &[bool; 256]) -> usize {
     let mut rest = text;
     while let Some((chunk, after)) = rest.split_first_chunk() {
-        let stops = simd::stops(run, chunk);
+        let stops = simd::stops(set, chunk);
         if stops != 0 {
             return text.len() - rest.len() + stops.trailing_zeros() as usize;
         }
@@ -73,12 +73,12 @@ fn run_span(text: &[u8], run: Run, class: &[bool; 256]) -> usize {
     // Scan the tail with an overlapping chunk, or with two overlapping halves if the whole input is
     // shorter than a chunk.
     if let Some(chunk) = text.last_chunk() {
-        return text.len() - simd::WIDTH + simd::run_length(run, chunk);
+        return text.len() - simd::WIDTH + simd::run_length(set, chunk);
     }
     let (Some(first), Some(last)) = (text.first_chunk(), text.last_chunk()) else {
         return span(text, class);
     };
-    match simd::run_length(run, &simd::halves(first, last)) {
+    match simd::run_length(set, &simd::halves(first, last)) {
         length if length < simd::WIDTH / 2 => length,
         length => text.len() + length - simd::WIDTH,
     }
@@ -87,7 +87,7 @@ fn run_span(text: &[u8], run: Run, class: &[bool; 256]) -> usize {
 /// Length of the token at the start of `text`.
 #[inline]
 pub(super) fn token_span(text: &[u8]) -> usize {
-    let length = run_span(text, Run::Name, &TOKEN);
+    let length = run_span(text, ByteSet::Name, &TOKEN);
     match text.get(length) {
         Some(b':') => length,
         _ => length + span(&text[length..], &TOKEN),
@@ -97,14 +97,14 @@ pub(super) fn token_span(text: &[u8]) -> usize {
 /// Length of the `reg-name` at the start of `text`.
 #[inline]
 pub(super) fn reg_name_span(text: &[u8]) -> usize {
-    let length = run_span(text, Run::Host, &REG_NAME);
+    let length = run_span(text, ByteSet::Host, &REG_NAME);
     length + span(&text[length..], &REG_NAME)
 }
 
 /// Length of a prefix of valid header value bytes. May stop early at a tab or non-ASCII byte.
 #[inline]
 pub(super) fn value_span(text: &[u8]) -> usize {
-    run_span(text, Run::Value, &VALUE)
+    run_span(text, ByteSet::Value, &VALUE)
 }
 
 /// Compares `text` with the lowercase `lower`, ignoring case. `text` must be a valid header name or

@@ -9,7 +9,7 @@ use super::head::{FieldSlots, Head, HeadScan, Method, ParsedHead, Slot, Version}
 use super::octets::{
     TARGET, TOKEN, VALUE, is_blank, span, token_span, trim_end, trim_start, value_span,
 };
-use super::simd::{self, Run};
+use super::simd::{self, ByteSet};
 use super::{ParseError, target};
 use queen_types::limits;
 
@@ -183,7 +183,7 @@ fn scan_target(bytes: &[u8], start: usize) -> Result<(usize, Option<usize>), Sto
     // `stops` has a bit for each byte that needs a closer check. Handle all of them and advance by
     // a fixed stride. The next load then does not depend on this chunk, so the CPU can run ahead.
     while let Some(chunk) = bytes[at..].first_chunk() {
-        let mut stops = simd::stops(Run::Target, chunk);
+        let mut stops = simd::stops(ByteSet::Target, chunk);
         while stops != 0 {
             let stop = at + stops.trailing_zeros() as usize;
             if ends_target(bytes, start, stop, &mut question)? {

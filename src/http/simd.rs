@@ -1,6 +1,6 @@
 //! SIMD fast paths: classifying 16 bytes of a request head at a time, and unmasking WebSocket frames.
 //!
-//! A [`Run`] covers only the common bytes of a character class. A byte outside it, called a stop,
+//! A [`ByteSet`] covers only the common bytes of a character class. A byte outside it, called a stop,
 //! may still be valid, so callers check it against the tables in [`super::octets`].
 
 /// Bytes per vector.
@@ -8,7 +8,7 @@ pub(super) const WIDTH: usize = 16;
 
 /// A set of bytes that the fast path skips over.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Run {
+pub(super) enum ByteSet {
     /// Letters and hyphens.
     Name,
     /// Letters, digits, hyphens and dots.
@@ -29,20 +29,20 @@ pub(super) fn halves(first: &[u8; WIDTH / 2], last: &[u8; WIDTH / 2]) -> [u8; WI
 
 /// Number of bytes before the first stop.
 #[inline]
-pub(super) fn run_length(run: Run, chunk: &[u8; WIDTH]) -> usize {
+pub(super) fn run_length(set: ByteSet, chunk: &[u8; WIDTH]) -> usize {
     // The sentinel bit yields `WIDTH` if there is no stop.
-    (stops(run, chunk) | 1 << WIDTH).trailing_zeros() as usize
+    (stops(set, chunk) | 1 << WIDTH).trailing_zeros() as usize
 }
 
-/// Returns a mask with bit `i` set if `chunk[i]` is not in `run`.
+/// Returns a mask with bit `i` set if `chunk[i]` is not in `set`.
 #[inline]
-pub(super) fn stops(run: Run, chunk: &[u8; WIDTH]) -> u32 {
+pub(super) fn stops(set: ByteSet, chunk: &[u8; WIDTH]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     // SAFETY: every x86_64 has SSE2.
     #[allow(unsafe_code, reason = "the safe version is not auto-vectorized")]
-    return unsafe { sse2::stops(run, chunk) };
+    return unsafe { sse2::stops(set, chunk) };
     #[cfg(not(target_arch = "x86_64"))]
-    portable::stops(run, chunk)
+    portable::stops(set, chunk)
 }
 
 /// Applies the masking key of a WebSocket frame to its payload (RFC 6455 section 5.3).
@@ -90,19 +90,19 @@ mod sse2 {
         _mm_cmplt_epi8, _mm_movemask_epi8, _mm_or_si128, _mm_set_epi64x, _mm_set1_epi8,
     };
 
-    use super::{Run, WIDTH};
+    use super::{ByteSet, WIDTH};
 
     #[inline]
     #[target_feature(enable = "sse2")]
-    pub(super) fn stops(run: Run, chunk: &[u8; WIDTH]) -> u32 {
+    pub(super) fn stops(set: ByteSet, chunk: &[u8; WIDTH]) -> u32 {
         // Build the vector from integers, because the load intrinsic needs a raw pointer.
         let number = u128::from_le_bytes(*chunk);
         let bytes = _mm_set_epi64x((number >> 64) as i64, number as i64);
-        let stops = match run {
-            Run::Name => name_stops(bytes),
-            Run::Host => host_stops(bytes),
-            Run::Value => stops_below(bytes, b' '),
-            Run::Target => target_stops(bytes),
+        let stops = match set {
+            ByteSet::Name => name_stops(bytes),
+            ByteSet::Host => host_stops(bytes),
+            ByteSet::Value => stops_below(bytes, b' '),
+            ByteSet::Target => target_stops(bytes),
         };
         _mm_movemask_epi8(stops) as u32
     }
@@ -162,19 +162,19 @@ mod sse2 {
 /// Fallback for other architectures, and the reference implementation in tests.
 #[cfg(any(test, not(target_arch = "x86_64")))]
 mod portable {
-    use super::{Run, WIDTH};
+    use super::{ByteSet, WIDTH};
 
-    pub(super) fn stops(run: Run, chunk: &[u8; WIDTH]) -> u32 {
+    pub(super) fn stops(set: ByteSet, chunk: &[u8; WIDTH]) -> u32 {
         let bits = chunk.iter().rev();
-        bits.fold(0, |stops, &byte| stops << 1 | u32::from(!is_in_run(run, byte)))
+        bits.fold(0, |stops, &byte| stops << 1 | u32::from(!is_in_set(set, byte)))
     }
 
-    fn is_in_run(run: Run, byte: u8) -> bool {
-        match run {
-            Run::Name => byte.is_ascii_alphabetic() || byte == b'-',
-            Run::Host => byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'),
-            Run::Value => byte == b' ' || byte.is_ascii_graphic(),
-            Run::Target => {
+    fn is_in_set(set: ByteSet, byte: u8) -> bool {
+        match set {
+            ByteSet::Name => byte.is_ascii_alphabetic() || byte == b'-',
+            ByteSet::Host => byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'),
+            ByteSet::Value => byte == b' ' || byte.is_ascii_graphic(),
+            ByteSet::Target => {
                 byte.is_ascii_graphic() && !matches!(byte, b'!' | b'#' | b'%' | b'\'' | b'?')
             }
         }
@@ -187,13 +187,13 @@ mod tests {
 
     #[test]
     fn simd_matches_portable() {
-        for run in [Run::Name, Run::Host, Run::Value, Run::Target] {
+        for set in [ByteSet::Name, ByteSet::Host, ByteSet::Value, ByteSet::Target] {
             for byte in 0..=255 {
                 for position in 0..WIDTH {
                     let mut chunk = [b'v'; WIDTH];
                     chunk[position] = byte;
-                    let expected = portable::stops(run, &chunk);
-                    assert_eq!(stops(run, &chunk), expected, "{run:?} {byte} {position}");
+                    let expected = portable::stops(set, &chunk);
+                    assert_eq!(stops(set, &chunk), expected, "{set:?} {byte} {position}");
                 }
             }
         }

@@ -11,13 +11,13 @@ use queen_types::{FairQueue, TenantId};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-type Job = Box<dyn FnOnce() + Send>;
+type OffloadJob = Box<dyn FnOnce() + Send>;
 
 /// Runs the jobs of each tenant in order, and serves tenants round-robin. The queue is unbounded, so
 /// callers must limit the number of jobs. The thread ends when this is dropped.
 #[derive(Debug)]
 pub struct OffloadThread {
-    jobs: mpsc::Sender<(Option<TenantId>, Job)>,
+    jobs: mpsc::Sender<(Option<TenantId>, OffloadJob)>,
 }
 
 impl OffloadThread {
@@ -61,7 +61,7 @@ impl OffloadThread {
     }
 }
 
-fn run_jobs(queue: &mpsc::Receiver<(Option<TenantId>, Job)>) {
+fn run_jobs(queue: &mpsc::Receiver<(Option<TenantId>, OffloadJob)>) {
     let mut waiting = FairQueue::default();
     while let Ok((tenant, job)) = queue.recv() {
         waiting.push(tenant, job);
@@ -84,7 +84,7 @@ mod tests {
         let (finished, order) = mpsc::channel();
         for (number, tenant) in [1, 1, 1, 1, 2, 2, 3].into_iter().enumerate() {
             let finished = finished.clone();
-            let job: Job = Box::new(move || finished.send(number).unwrap());
+            let job: OffloadJob = Box::new(move || finished.send(number).unwrap());
             jobs.send((Some(TenantId::from_u128(tenant)), job)).unwrap();
         }
         drop(jobs);

@@ -65,14 +65,14 @@ fn skip_blocks(mut input: &[u8]) -> Option<&[u8]> {
             }
             continue;
         };
-        let scope = nesting.advance(bytes, &tokens)?;
-        let errors = tokens.errors | grammar.errors(&tokens, scope.in_object);
-        if errors & scope.in_value != 0 {
+        let masks = nesting.advance(bytes, &tokens)?;
+        let errors = tokens.errors | grammar.errors(&tokens, masks.in_object);
+        if errors & masks.in_value != 0 {
             return None;
         }
-        scalars.check(&tokens, scope.in_value, input)?;
+        scalars.check(&tokens, masks.in_value, input)?;
         if nesting == Nesting::EMPTY {
-            return input.get(scope.in_value.trailing_ones() as usize..);
+            return input.get(masks.in_value.trailing_ones() as usize..);
         }
         input = input.get(BLOCK_BYTES..)?;
     }
@@ -233,7 +233,7 @@ impl Lexer {
 struct Nesting(u64);
 
 /// The position of a block's bytes relative to the brackets.
-struct Scope {
+struct BracketMasks {
     /// The bytes up to the bracket that ends the whole value.
     in_value: u64,
     /// The bytes before which the innermost open bracket is `{`.
@@ -246,7 +246,7 @@ impl Nesting {
     /// Visits the brackets of a block. Fails if two do not match, or if the stack is full.
     #[inline]
     #[target_feature(enable = "pclmulqdq")]
-    fn advance(&mut self, bytes: &[u8; BLOCK_BYTES], tokens: &Tokens) -> Option<Scope> {
+    fn advance(&mut self, bytes: &[u8; BLOCK_BYTES], tokens: &Tokens) -> Option<BracketMasks> {
         let starts_in_object = self.0 & 1;
         let mut in_value = u64::MAX;
         // The brackets that lead from an array to an object, or back.
@@ -271,7 +271,7 @@ impl Nesting {
             changes |= ((before ^ self.0) & 1) << at;
         }
         // A change takes effect after its bracket, which leaves bit 0 for the initial state.
-        Some(Scope { in_value, in_object: prefix_xor(changes << 1 | starts_in_object) })
+        Some(BracketMasks { in_value, in_object: prefix_xor(changes << 1 | starts_in_object) })
     }
 }
 

@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use self::delay::HandlerDelay;
 use self::measurements::Measurements;
-use self::worker::{Run, Worker};
+use self::worker::{BenchRun, Worker};
 use super::args::{duration, payload_bytes};
 use super::client::Client;
 use super::signals::Signals;
@@ -144,7 +144,7 @@ pub(super) fn run(client: &Client, args: &BenchArgs, signals: &Signals) -> CliRe
     let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
     let mut options = client.options.clone();
     options.ephemeral |= !is_push_pop;
-    let run = Run::new(args, signals, threads, connections);
+    let run = BenchRun::new(args, signals, threads, connections);
     let work = |index| {
         let client = Client::with_timeout(options.clone(), 2 * TIMEOUT);
         let mut worker = Worker::new(&run, index);

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::Workload;
 use super::delay::Distribution;
 use super::measurements::Measurements;
-use super::worker::Run;
+use super::worker::BenchRun;
 use crate::args::Options;
 use crate::output::{self, Column, count};
 use crate::{CliError, CliResult};
@@ -24,7 +24,7 @@ const RATE_REACHED_SHARE: f64 = 0.99;
 const BUSY_WARNING_PERCENT: u64 = 90;
 
 /// Prints the results. Fails if there were errors, or if the rate was not reached.
-pub(super) fn print(options: &Options, run: &Run<'_>, total: &Measurements) -> CliResult {
+pub(super) fn print(options: &Options, run: &BenchRun<'_>, total: &Measurements) -> CliResult {
     let args = run.args;
     let errors: u64 = total.errors.values().map(|(_, number)| number).sum();
     let per_second = |messages| (messages as f64 / total.elapsed.as_secs_f64()).round() as u64;
@@ -77,7 +77,7 @@ pub(super) fn print(options: &Options, run: &Run<'_>, total: &Measurements) -> C
     Ok(())
 }
 
-fn summary(run: &Run<'_>, total: &Measurements, errors: u64) -> String {
+fn summary(run: &BenchRun<'_>, total: &Measurements, errors: u64) -> String {
     let noun = match run.args.workload {
         Workload::Request => "service",
         Workload::FanOut => "topic",

@@ -16,7 +16,7 @@ use crate::signals::Signals;
 const TICK: Duration = Duration::from_millis(100);
 
 /// The state that all workers share.
-pub(super) struct Run<'a> {
+pub(super) struct BenchRun<'a> {
     pub args: &'a BenchArgs,
     pub signals: &'a Signals,
     pub threads: usize,
@@ -30,17 +30,17 @@ pub(super) struct Run<'a> {
     messages: AtomicU64,
 }
 
-impl<'a> Run<'a> {
+impl<'a> BenchRun<'a> {
     pub(super) fn new(
         args: &'a BenchArgs,
         signals: &'a Signals,
         threads: usize,
         connections: usize,
-    ) -> Run<'a> {
+    ) -> BenchRun<'a> {
         let duration_ms = args.duration.as_millis() as u64;
         let progress = output::progress("{wide_bar} {percent:>3}% {msg:24}", duration_ms);
         progress.set_message("connecting");
-        Run {
+        BenchRun {
             args,
             signals,
             threads,
@@ -55,7 +55,7 @@ impl<'a> Run<'a> {
 }
 
 pub(super) struct Worker<'a> {
-    pub run: &'a Run<'a>,
+    pub run: &'a BenchRun<'a>,
     pub measurements: Measurements,
     index: usize,
     /// `None` until all workers are ready.
@@ -66,7 +66,7 @@ pub(super) struct Worker<'a> {
 }
 
 impl<'a> Worker<'a> {
-    pub(super) fn new(run: &'a Run<'a>, index: usize) -> Worker<'a> {
+    pub(super) fn new(run: &'a BenchRun<'a>, index: usize) -> Worker<'a> {
         Worker {
             run,
             measurements: Measurements::default(),
@@ -82,7 +82,7 @@ impl<'a> Worker<'a> {
         (self.run.connections - self.index).div_ceil(self.run.threads)
     }
 
-    /// Begins the measurement, after the wait for [`Run::ready`].
+    /// Begins the measurement, after the wait for [`BenchRun::ready`].
     pub(super) fn start(&mut self) {
         self.start = Some(*self.run.start.get_or_init(Instant::now));
         self.busy_at_start = busy_time();
@@ -90,7 +90,7 @@ impl<'a> Worker<'a> {
 
     /// Returns when the next operation is due, or `None` at the end of the run.
     pub(super) fn next_due(&mut self) -> Option<Instant> {
-        let Run { args, signals, threads, .. } = self.run;
+        let BenchRun { args, signals, threads, .. } = self.run;
         let start = self.start?;
         let now = Instant::now();
         let started = self.measurements.operations;

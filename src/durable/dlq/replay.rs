@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use crate::admin::Scope;
+use crate::admin::LockScope;
 use crate::queue::planner::{Blocked, Plan, Planner, collect_all};
 use crate::queue::push::{IdSource, PushKey};
 use crate::queue::task::{StepOutcome, Task, TaskKind};
@@ -33,7 +33,7 @@ impl Planner<'_> {
         let Some(page) = self.scratch.dead_letters.clone() else {
             let tenant = self.tenant;
             let replay = replay.clone();
-            return self.spawn(Task::new(TaskKind::Read, Scope::DeadLetters, move |store| {
+            return self.spawn(Task::new(TaskKind::Read, LockScope::DeadLetters, move |store| {
                 let page = store.find_dead_letters(tenant, &replay, &cancellation)?;
                 Ok(StepOutcome::resume(|_, scratch| scratch.dead_letters = Some(page)))
             }));

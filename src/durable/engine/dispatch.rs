@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::EngineRequest;
 use super::waiters::Waiters;
-use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::admin::{AdminContext, AdminOp, LockScope};
 use crate::permissions::ids;
 use crate::queue::planner::{Plan, Planner};
 use crate::queue::pop::PopOutcome;
@@ -98,7 +98,7 @@ fn spawn_admin(
     token_scope: Option<Arc<queen_auth::Scope>>,
     cancellation: Arc<Cancellation>,
 ) -> Plan<Planned> {
-    if let Scope::Cursors { queue, group, .. } = op.scope() {
+    if let LockScope::Cursors { queue, group, .. } = op.scope() {
         let queue = planner.queue(&queue)?;
         if let Err(error) = planner.cache.queue(queue).admit_group(&group) {
             return planner.finish_validation().map(|()| Planned::Done(Some(Err(error))));
@@ -164,8 +164,8 @@ pub(super) fn order_keys(tenant: TenantId, command: &Command) -> Vec<u64> {
         // The same key as the cursor's acks.
         Command::Unblock(one) => vec![key((tenant, Some(one.partition_id), &one.group))],
         Command::Admin(op) => match op.scope() {
-            Scope::None => Vec::new(),
-            Scope::DeadLetters => dead_letters(),
+            LockScope::None => Vec::new(),
+            LockScope::DeadLetters => dead_letters(),
             _ => vec![spool_key(tenant)],
         },
         _ => Vec::new(),
@@ -185,7 +185,7 @@ pub(super) fn order_keys(tenant: TenantId, command: &Command) -> Vec<u64> {
 pub(super) fn delays_successors(command: &Command) -> bool {
     match command {
         Command::Pop(_) => false,
-        Command::Admin(op) => op.scope() == Scope::DeadLetters,
+        Command::Admin(op) => op.scope() == LockScope::DeadLetters,
         _ => true,
     }
 }

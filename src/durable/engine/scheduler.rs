@@ -22,8 +22,8 @@ use super::dispatch::{self, Planned, delays_successors, order_keys};
 use super::pacer::ExpiryPacer;
 use super::run_queue::RunQueue;
 use super::waiters::Waiters;
-use super::workers::{FinishedJob, Job, TaskJob};
-use crate::admin::Scope;
+use super::workers::{EngineJob, FinishedJob, TaskJob};
+use crate::admin::LockScope;
 use crate::cache::{Cache, CacheEntry, Load, LoadJob, Loaded, QueueChange};
 use crate::queue::batch::{IdGenerator, PendingBatch};
 use crate::queue::planner::{Blocked, DurableSettings, Needs, Planner};
@@ -164,7 +164,7 @@ pub(super) struct Scheduler {
     /// Output: requests that have ended.
     pub(super) completed: Vec<(EngineRequest, RequestOutcome)>,
     /// Output: work for the database workers.
-    pub(super) jobs: Vec<Job>,
+    pub(super) jobs: Vec<EngineJob>,
     /// Committed changes that the driver passes on to retention.
     pub(super) changes: Changes,
 }
@@ -558,7 +558,7 @@ impl Scheduler {
             if self.locks.admit_pushes(job.tenant, &job.task.scope) {
                 self.notify(&Event::Released(job.ticket));
             }
-            self.jobs.push(Job::Task(job));
+            self.jobs.push(EngineJob::Task(job));
         }
     }
 
@@ -577,7 +577,7 @@ impl Scheduler {
             by_owner.entry(owner).or_insert_with(Vec::new).push(load);
         }
         for (owner, loads) in by_owner {
-            self.jobs.extend(self.cache.start_loads(owner, loads).into_iter().map(Job::Load));
+            self.jobs.extend(self.cache.start_loads(owner, loads).into_iter().map(EngineJob::Load));
         }
     }
 
@@ -654,7 +654,7 @@ impl Scheduler {
         let TaskJob { ticket, tenant, task } = job;
         let is_write = task.kind == TaskKind::Write;
         // Deletion is the only admin operation on a whole queue.
-        if let (Scope::Queue(name), Ok(StepOutcome::Reply(_))) = (&task.scope, &result) {
+        if let (LockScope::Queue(name), Ok(StepOutcome::Reply(_))) = (&task.scope, &result) {
             self.cache.forget_use(tenant, name);
         }
         if is_write {
@@ -684,23 +684,25 @@ impl Scheduler {
         Ok(())
     }
 
-    fn invalidate(&mut self, tenant: TenantId, scope: Scope) {
+    fn invalidate(&mut self, tenant: TenantId, scope: LockScope) {
         let cache = &mut self.cache;
         let named = |name| QueueName { tenant, name };
         match scope {
-            Scope::None | Scope::DeadLetters => {}
-            Scope::Queue(name) | Scope::Messages(name) => {
+            LockScope::None | LockScope::DeadLetters => {}
+            LockScope::Queue(name) | LockScope::Messages(name) => {
                 cache.invalidate_queue(named(name), QueueChange::All)
             }
-            Scope::Cursors { queue, group, partition } => {
+            LockScope::Cursors { queue, group, partition } => {
                 // A seek stores expiry checks.
                 cache.note_due(DueKind::ExpiredMessages, 0);
                 let name = &*group;
                 let partition = partition.as_deref();
                 cache.invalidate_queue(named(queue), QueueChange::Group { name, partition });
             }
-            Scope::Group { name, queue } => cache.invalidate_group(tenant, &name, queue.as_deref()),
-            Scope::StreamQuery { name, source } => {
+            LockScope::Group { name, queue } => {
+                cache.invalidate_group(tenant, &name, queue.as_deref())
+            }
+            LockScope::StreamQuery { name, source } => {
                 cache.invalidate_queues(tenant, QueueChange::StreamQueries, |queue| {
                     queue.stream_queries.iter().any(|query| *query.1 == *name)
                 });

@@ -21,7 +21,7 @@ const THREADS_PER_POOL: usize = 3;
 /// loaded messages cannot accumulate during a slow commit.
 const LARGE_RESULT_BYTES: usize = 1 << 20;
 
-pub(super) enum Job {
+pub(super) enum EngineJob {
     Load(LoadJob),
     Task(TaskJob),
 }
@@ -37,15 +37,15 @@ pub(super) enum FinishedJob {
     Task(TaskJob, Result<StepOutcome, DbError>),
 }
 
-impl Job {
+impl EngineJob {
     /// Runs a load, or one step of a task.
     pub(super) fn run(self, store: Result<&mut dyn Store, DbError>) -> FinishedJob {
         match self {
-            Job::Load(job) => {
+            EngineJob::Load(job) => {
                 let result = store.and_then(|store| job.fetch(store));
                 FinishedJob::Load(job, result)
             }
-            Job::Task(mut job) => {
+            EngineJob::Task(mut job) => {
                 let result = store.and_then(|store| (job.task.step)(store));
                 FinishedJob::Task(job, result)
             }
@@ -68,7 +68,7 @@ impl FinishedJob {
 
 /// Threads that share a job queue.
 struct Pool {
-    jobs: Arc<JobQueue<Job>>,
+    jobs: Arc<JobQueue<EngineJob>>,
     threads: usize,
     in_flight: usize,
 }
@@ -100,10 +100,10 @@ impl Workers {
         Workers { term, pools, finished: unbounded(), finished_large: bounded(1) }
     }
 
-    pub(super) fn submit(&mut self, job: Job) {
+    pub(super) fn submit(&mut self, job: EngineJob) {
         let (index, owner) = match &job {
-            Job::Load(job) => (pool_of_load(job), job.tenant),
-            Job::Task(job) => (pool_of_task(job), Some(job.tenant)),
+            EngineJob::Load(job) => (pool_of_load(job), job.tenant),
+            EngineJob::Task(job) => (pool_of_task(job), Some(job.tenant)),
         };
         let pool = &mut self.pools[index];
         pool.jobs.push(owner, job);
@@ -148,7 +148,7 @@ impl Drop for Workers {
 
 struct Worker {
     term: Arc<Term>,
-    jobs: Arc<JobQueue<Job>>,
+    jobs: Arc<JobQueue<EngineJob>>,
     finished: Sender<FinishedJob>,
     finished_large: Sender<FinishedJob>,
 }
@@ -169,7 +169,7 @@ impl Worker {
             // Sending fails only after the term has ended.
             match job.run(store.map(|store| store as &mut dyn Store)) {
                 FinishedJob::Task(job, Ok(StepOutcome::Continue)) => {
-                    self.jobs.push(owner, Job::Task(job));
+                    self.jobs.push(owner, EngineJob::Task(job));
                 }
                 finished if finished.is_large() => {
                     let _ = self.finished_large.send(finished);

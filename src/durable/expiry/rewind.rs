@@ -4,7 +4,7 @@
 //! `engine::dispatch` calls [`Planner::prepare_admin_rewind`] before it spawns the operation's
 //! task, so the checks commit before a worker runs the operation.
 
-use crate::admin::{Rewind, Scope};
+use crate::admin::{LockScope, Rewind};
 use crate::queue::planner::{Plan, Planner, collect_all};
 use crate::queue::task::{StepOutcome, Task, TaskKind};
 use crate::storage::{QueueName, Store};
@@ -21,7 +21,7 @@ impl Planner<'_> {
             (None, None) => {
                 let tenant = self.tenant;
                 let group = rewind.group.to_owned();
-                return self.spawn(Task::new(TaskKind::Read, Scope::None, move |store| {
+                return self.spawn(Task::new(TaskKind::Read, LockScope::None, move |store| {
                     find_queues_with_ttls(store, tenant, &group)
                 }));
             }

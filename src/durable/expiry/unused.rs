@@ -4,7 +4,7 @@
 //! the time of the next check, or spawns a task that deletes the queue unless it was leased
 //! recently.
 
-use crate::admin::Scope;
+use crate::admin::LockScope;
 use crate::cache::sources_of;
 use crate::queue::planner::{Plan, Planner};
 use crate::queue::task::{StepOutcome, Task, TaskKind};
@@ -31,7 +31,7 @@ impl Planner<'_> {
         let tenant = queue.tenant.as_uuid();
         let name = queue.name.clone();
         let stall = self.cache.stall;
-        self.spawn(Task::new(TaskKind::Write, Scope::Queue((*name).into()), move |store| {
+        self.spawn(Task::new(TaskKind::Write, LockScope::Queue((*name).into()), move |store| {
             let leased_until_us: i64 =
                 store.read(include_str!("sql/last_lease.sql"), &[&tenant, &name])?[0].try_get(0)?;
             let leased_until_us = stall.deadline_us(leased_until_us, i32::MAX);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::batch::{IdGenerator, PendingBatch};
 use super::task::{Locks, Scratch, StepOutcome, Task, TaskKind, Ticket};
-use crate::admin::Scope;
+use crate::admin::LockScope;
 use crate::cache::autopilot::Remainder;
 use crate::cache::{
     Cache, CacheEntry, CacheLimits, CursorRef, JOB_CURSORS_MAX, Load, PartitionRef, QueueKey,
@@ -137,7 +137,7 @@ impl Planner<'_> {
         &mut self,
         step: impl FnMut(&mut dyn Store) -> Result<StepOutcome, DbError> + Send + 'static,
     ) -> Plan<T> {
-        self.spawn(Task::new(TaskKind::BoundedRead, Scope::None, step))
+        self.spawn(Task::new(TaskKind::BoundedRead, LockScope::None, step))
     }
 
     /// Blocks the request until `predecessor`, if there is one, has finished.
@@ -313,19 +313,19 @@ impl Planner<'_> {
     }
 
     /// Prepares an admin operation. Returns an unused id if it may create a group or query.
-    pub(crate) fn prepare_scope(&mut self, scope: &Scope) -> Plan<Option<i64>> {
+    pub(crate) fn prepare_scope(&mut self, scope: &LockScope) -> Plan<Option<i64>> {
         // Cache the partition's id, so that the invalidation after the operation need not discard
         // the group's whole set of ready partitions.
-        if let Scope::Cursors { queue, partition: Some(name), .. } = scope {
+        if let LockScope::Cursors { queue, partition: Some(name), .. } = scope {
             let queue = self.queue(queue)?;
             self.partition(queue, name)?;
         }
-        let may_create = matches!(scope, Scope::Cursors { .. } | Scope::StreamQuery { .. });
+        let may_create = matches!(scope, LockScope::Cursors { .. } | LockScope::StreamQuery { .. });
         Ok(may_create.then(|| self.cache.allocate_id()))
     }
 
-    pub(crate) fn queue_scope(&self, queue: QueueKey) -> Scope {
-        Scope::Queue(Arc::clone(&self.cache.queue(queue).name))
+    pub(crate) fn queue_scope(&self, queue: QueueKey) -> LockScope {
+        LockScope::Queue(Arc::clone(&self.cache.queue(queue).name))
     }
 
     /// The row of a queue that is created implicitly.

@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use super::planner::{Blocked, Plan, Planner};
 use super::task::{StepOutcome, Task, TaskKind};
-use crate::admin::Scope;
+use crate::admin::LockScope;
 use crate::cache::{Load, PartitionRef};
 use crate::storage::{OffsetRange, READ_OFFSETS_MAX, Segment, SegmentRead, Store, hash_of};
 use crate::types::{Cancellation, Record, records_from, transaction_ids};
@@ -288,7 +288,7 @@ impl Searches {
             });
         }
         let cancellation = cancellation.cloned();
-        Some(Task::new(TaskKind::BoundedRead, Scope::None, move |store| {
+        Some(Task::new(TaskKind::BoundedRead, LockScope::None, move |store| {
             if cancellation.as_deref().is_some_and(Cancellation::is_cancelled) {
                 cancel_optional(&mut searches);
             }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::planner::{Blocked, Plan, Planner, collect_all};
 use super::pop::Selection;
 use super::task::{StepOutcome, Task, TaskKind};
-use crate::admin::Scope;
+use crate::admin::LockScope;
 use crate::cache::{DiscoveryKey, PartitionRef, QueueKey};
 use crate::queue_meter::ConsumerEvent;
 use crate::storage::{
@@ -55,7 +55,7 @@ pub(super) fn start_in_newer_queue(start: StartPosition) -> StartPosition {
 
 /// Stores a group with its start position in every partition.
 fn registration_task(group: NewGroup) -> Task {
-    let scope = Scope::Cursors {
+    let scope = LockScope::Cursors {
         queue: group.queue.name.clone(),
         group: group.name.clone(),
         partition: None,

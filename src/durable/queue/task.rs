@@ -1,5 +1,5 @@
 //! Tasks: database work that a worker thread performs for one request, outside the engine's batched
-//! commits. A task locks its [`Scope`], such as one queue, so that other requests in that scope
+//! commits. A task locks its [`LockScope`], such as one queue, so that other requests in that scope
 //! wait until it ends. Pushes are the exception: most continue during a task that changes cursors.
 
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use super::search::Searches;
-use crate::admin::Scope;
+use crate::admin::LockScope;
 use crate::cache::Cache;
 use crate::storage::{
     BacklogPage, DeadLetterPage, DuePage, ExpiryCheck, QueueName, StateKey, Store, Timer,
@@ -79,14 +79,14 @@ type StepFn = dyn FnMut(&mut dyn Store) -> Result<StepOutcome, DbError> + Send;
 /// scope wait until it ends.
 pub(crate) struct Task {
     pub(crate) kind: TaskKind,
-    pub(crate) scope: Scope,
+    pub(crate) scope: LockScope,
     pub(crate) step: Box<StepFn>,
 }
 
 impl Task {
     pub(crate) fn new(
         kind: TaskKind,
-        scope: Scope,
+        scope: LockScope,
         step: impl FnMut(&mut dyn Store) -> Result<StepOutcome, DbError> + Send + 'static,
     ) -> Task {
         Task { kind, scope, step: Box::new(step) }
@@ -138,10 +138,10 @@ impl Locks {
     ///
     /// Call it after the batch that took the lock has committed. Every later push is then newer than
     /// that batch, so the task's statement can exclude it by time, whenever it takes its snapshot.
-    pub(crate) fn admit_pushes(&mut self, tenant: TenantId, scope: &Scope) -> bool {
-        let (Scope::Messages(queue)
-        | Scope::Cursors { queue, .. }
-        | Scope::Group { queue: Some(queue), .. }) = scope
+    pub(crate) fn admit_pushes(&mut self, tenant: TenantId, scope: &LockScope) -> bool {
+        let (LockScope::Messages(queue)
+        | LockScope::Cursors { queue, .. }
+        | LockScope::Group { queue: Some(queue), .. }) = scope
         else {
             return false;
         };
@@ -172,42 +172,42 @@ impl Locks {
     }
 
     /// A request whose task must end before `scope` can be locked.
-    pub(crate) fn conflict(&self, tenant: TenantId, scope: &Scope) -> Option<Ticket> {
+    pub(crate) fn conflict(&self, tenant: TenantId, scope: &LockScope) -> Option<Ticket> {
         let locks = self.tenants.get(&tenant)?;
         let queue_lock = match scope {
-            Scope::None | Scope::DeadLetters => return None,
-            Scope::Queue(queue)
-            | Scope::Messages(queue)
-            | Scope::Cursors { queue, .. }
-            | Scope::Group { queue: Some(queue), .. } => locks.queues.get(queue),
-            Scope::StreamQuery { name, source } => match locks.stream_queries.get(name) {
+            LockScope::None | LockScope::DeadLetters => return None,
+            LockScope::Queue(queue)
+            | LockScope::Messages(queue)
+            | LockScope::Cursors { queue, .. }
+            | LockScope::Group { queue: Some(queue), .. } => locks.queues.get(queue),
+            LockScope::StreamQuery { name, source } => match locks.stream_queries.get(name) {
                 Some(&holder) => return Some(holder),
                 None => locks.queues.get(source),
             },
-            Scope::Group { queue: None, .. } => locks.queues.values().next(),
+            LockScope::Group { queue: None, .. } => locks.queues.values().next(),
         };
         queue_lock.map(|lock| lock.holder).or(locks.group.as_ref().map(|(_, ticket)| *ticket))
     }
 
     /// Locks a scope for `holder`, or unlocks it.
-    pub(crate) fn set(&mut self, tenant: TenantId, scope: &Scope, holder: Option<Ticket>) {
+    pub(crate) fn set(&mut self, tenant: TenantId, scope: &LockScope, holder: Option<Ticket>) {
         let locks = self.tenants.entry(tenant).or_default();
         match scope {
-            Scope::None | Scope::DeadLetters => {}
-            Scope::Queue(queue)
-            | Scope::Messages(queue)
-            | Scope::Cursors { queue, .. }
-            | Scope::StreamQuery { source: queue, .. }
-            | Scope::Group { queue: Some(queue), .. } => {
+            LockScope::None | LockScope::DeadLetters => {}
+            LockScope::Queue(queue)
+            | LockScope::Messages(queue)
+            | LockScope::Cursors { queue, .. }
+            | LockScope::StreamQuery { source: queue, .. }
+            | LockScope::Group { queue: Some(queue), .. } => {
                 locks.queues.remove(queue);
                 let lock = holder.map(|holder| QueueLock { holder, admits_pushes: false });
                 locks.queues.extend(lock.map(|lock| (queue.clone(), lock)));
             }
-            Scope::Group { name, queue: None } => {
+            LockScope::Group { name, queue: None } => {
                 locks.group = holder.map(|ticket| (name.clone(), ticket))
             }
         }
-        if let Scope::StreamQuery { name, .. } = scope {
+        if let LockScope::StreamQuery { name, .. } = scope {
             locks.stream_queries.remove(name);
             locks.stream_queries.extend(holder.map(|ticket| (name.clone(), ticket)));
         }

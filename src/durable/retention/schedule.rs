@@ -13,7 +13,7 @@ use std::time::Duration;
 use hashbrown::{HashMap, HashSet};
 
 use super::scan::STEP_PARTITIONS;
-use crate::admin::Scope;
+use crate::admin::LockScope;
 use crate::cache::Cache;
 use crate::storage::{Store, WriteSet};
 use queen_postgres::DbError;
@@ -56,14 +56,14 @@ impl Changes {
     }
 
     /// Records a write that a worker has finished.
-    pub(crate) fn record_task(&mut self, tenant: TenantId, scope: &Scope) {
+    pub(crate) fn record_task(&mut self, tenant: TenantId, scope: &LockScope) {
         let queue = match scope {
-            Scope::None | Scope::DeadLetters => return,
-            Scope::Queue(queue) | Scope::Messages(queue) | Scope::Cursors { queue, .. } => {
-                Some(queue)
-            }
-            Scope::Group { queue, .. } => queue.as_ref(),
-            Scope::StreamQuery { .. } => None,
+            LockScope::None | LockScope::DeadLetters => return,
+            LockScope::Queue(queue)
+            | LockScope::Messages(queue)
+            | LockScope::Cursors { queue, .. } => Some(queue),
+            LockScope::Group { queue, .. } => queue.as_ref(),
+            LockScope::StreamQuery { .. } => None,
         };
         self.names.insert((tenant, queue.cloned()));
     }

@@ -59,14 +59,14 @@ impl RetentionWorker {
 }
 
 /// One kind of scan. Each has its own error, because the others may succeed meanwhile.
-struct Job {
+struct ScheduledScan {
     scan: Scan,
     due: Instant,
     error: Option<LastingError>,
 }
 
-impl Job {
-    fn all(config: RetentionConfig) -> Vec<Job> {
+impl ScheduledScan {
+    fn all(config: RetentionConfig) -> Vec<ScheduledScan> {
         let kinds = [
             ScanKind::Leftovers,
             ScanKind::ExpiredQueues,
@@ -76,7 +76,7 @@ impl Job {
         ];
         let kinds = kinds.into_iter().chain(config.idle.map(ScanKind::Idle));
         let due = Instant::now() + config.interval;
-        kinds.map(|kind| Job { scan: Scan::new(kind), due, error: None }).collect()
+        kinds.map(|kind| ScheduledScan { scan: Scan::new(kind), due, error: None }).collect()
     }
 
     /// Records the result of a step, and schedules the next.
@@ -105,21 +105,21 @@ fn run(
     stopped: &Receiver<()>,
 ) {
     let disk = &status.disk_reserve;
-    let mut jobs = Job::all(config);
+    let mut scans = ScheduledScan::all(config);
     let mut storage = None;
     let mut schedule = Schedule::new(config.interval, term.clock.now_us());
     let mut resume_at = Instant::now();
-    while let Some(job) = jobs.iter_mut().min_by_key(|job| job.due)
-        && stopped.recv_deadline(resume_at.max(job.due)) == Err(RecvTimeoutError::Timeout)
+    while let Some(scheduled) = scans.iter_mut().min_by_key(|scheduled| scheduled.due)
+        && stopped.recv_deadline(resume_at.max(scheduled.due)) == Err(RecvTimeoutError::Timeout)
     {
-        let scan = &mut job.scan;
+        let scan = &mut scheduled.scan;
         let started = Instant::now();
         let is_consumed = matches!(scan.kind, ScanKind::Consumed);
         let is_disk_low =
             disk.limits_deletions() || disk.usage().is_some_and(|it| it.is_nearly_full());
         let deletes_messages = is_consumed || matches!(scan.kind, ScanKind::Purged);
         if deletes_messages && !is_disk_low && term.clock.now_us() < lock(changes).paused_until_us {
-            job.due = started + config.interval;
+            scheduled.due = started + config.interval;
             continue;
         }
         let step = term.connect(&mut storage).and_then(|store| {
@@ -150,8 +150,9 @@ fn run(
         }
         // Pausing for as long as the step took leaves half of the database's time to clients.
         resume_at = Instant::now() + started.elapsed();
-        job.end_step(step.as_ref().err(), config.interval);
-        let oldest = jobs.iter().filter_map(|job| job.error.as_ref()).min_by_key(|it| it.since);
+        scheduled.end_step(step.as_ref().err(), config.interval);
+        let oldest =
+            scans.iter().filter_map(|scheduled| scheduled.error.as_ref()).min_by_key(|it| it.since);
         status.set_retention_error(term.number, oldest.cloned());
         if let Ok(Some(found)) = step {
             // Sending fails only after the term has ended.

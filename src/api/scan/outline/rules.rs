@@ -28,15 +28,15 @@ pub(super) fn outer_brackets<V: Vector>(text: &[u8]) -> Vec<u64> {
     for chunk in text.chunks(V::CHUNK_BYTES) {
         let bytes = Bytes(Bits::transpose(chunk));
         let tokens = strings.tokens(&bytes);
-        let scope = nesting.advance(&tokens);
+        let masks = nesting.advance(&tokens);
         let (scalar_starts, bad_scalars) = scalars.check(&bytes, tokens.scalars);
-        let bad_tokens = grammar.errors(&tokens, scalar_starts, &scope);
-        let errors = tokens.errors | scope.errors | bad_scalars | bad_tokens;
+        let bad_tokens = grammar.errors(&tokens, scalar_starts, &masks);
+        let errors = tokens.errors | masks.errors | bad_scalars | bad_tokens;
         if errors.any() {
-            (scope.outer_brackets & errors.before_first()).append_to(&mut brackets);
+            (masks.outer_brackets & errors.before_first()).append_to(&mut brackets);
             break;
         }
-        scope.outer_brackets.append_to(&mut brackets);
+        masks.outer_brackets.append_to(&mut brackets);
     }
     brackets
 }
@@ -253,7 +253,7 @@ impl<V: Vector> Scalars<V> {
 }
 
 /// The position of a chunk's bytes relative to the brackets. A container includes its brackets.
-struct Scope<V> {
+struct BracketMasks<V> {
     /// Levels that cannot be counted, and brackets that do not match.
     errors: Bits<V>,
     in_payload: Bits<V>,
@@ -274,7 +274,7 @@ struct Nesting<V> {
 
 impl<V: Vector> Nesting<V> {
     #[inline(always)]
-    fn advance(&mut self, tokens: &Tokens<V>) -> Scope<V> {
+    fn advance(&mut self, tokens: &Tokens<V>) -> BracketMasks<V> {
         let Tokens { opens, closes, curly, .. } = *tokens;
         let levels = self.count(opens, closes);
         let in_payload = !levels.outside_payloads();
@@ -287,7 +287,7 @@ impl<V: Vector> Nesting<V> {
             let here = levels.at(level);
             in_object = in_object | (objects.extend(opens & curly & here, closes & here) & here);
         }
-        Scope {
+        BracketMasks {
             errors: levels.at(LEVEL_MAX + 1) | (closes & in_payload & (curly ^ in_object)),
             in_payload,
             in_object,
@@ -353,7 +353,7 @@ impl Grammar {
         &mut self,
         tokens: &Tokens<V>,
         scalar_starts: Bits<V>,
-        scope: &Scope<V>,
+        masks: &BracketMasks<V>,
     ) -> Bits<V> {
         let Tokens { string_starts, opens, closes, colons, commas, .. } = *tokens;
         let starts = opens | string_starts | scalar_starts;
@@ -365,11 +365,11 @@ impl Grammar {
         let bad_starts = starts ^ (first_items | separated);
 
         // 2. An item of an object starts with a string, its key.
-        let keys = self.before_key.next((opens | commas) & scope.in_object, all) & starts;
+        let keys = self.before_key.next((opens | commas) & masks.in_object, all) & starts;
         let bad_keys = keys & !string_starts;
 
         // 3. A colon follows each key, and nothing else.
-        let bad_colons = (colons & scope.in_payload) ^ self.after_key.next(keys, all);
+        let bad_colons = (colons & masks.in_payload) ^ self.after_key.next(keys, all);
 
         bad_starts | bad_keys | bad_colons
     }

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::filter;
-use crate::admin::{AdminContext, AdminOp, Scope, Target};
+use crate::admin::{AdminContext, AdminOp, LockScope, Target};
 use crate::queue::api::{message_not_found, validate};
 use crate::storage::{matching_dead_letters, replace_nul};
 use crate::types::{Command, DeadLetterFilter, MessageAddress};
@@ -31,8 +31,8 @@ struct PurgeResponse {
 }
 
 impl AdminOp for Purge {
-    fn scope(&self) -> Scope {
-        Scope::DeadLetters
+    fn scope(&self) -> LockScope {
+        LockScope::DeadLetters
     }
 
     fn permissions(&self) -> Vec<(Action, Target<'_>)> {
@@ -79,8 +79,8 @@ struct DeleteMessageResponse<'a> {
 }
 
 impl AdminOp for DeleteMessage {
-    fn scope(&self) -> Scope {
-        Scope::DeadLetters
+    fn scope(&self) -> LockScope {
+        LockScope::DeadLetters
     }
 
     fn permissions(&self) -> Vec<(Action, Target<'_>)> {

@@ -2,7 +2,7 @@
 
 use super::failures::Lock;
 use super::*;
-use crate::admin::Scope;
+use crate::admin::LockScope;
 use crate::cache::{JOB_CURSORS_MAX, Signal};
 use crate::engine::waiters::Waiters;
 use crate::storage::lease_id::{lease_scope, new_lease_id};
@@ -188,7 +188,7 @@ fn blocked_requests_pin_a_bounded_amount() {
     engine.restart();
     let unknown = |message: &Message| Ack { transaction_id: "unknown".into(), ..message.ack() };
     engine.start(Command::Ack(leased.iter().map(unknown).collect()));
-    engine.submit(Command::admin(Lock(Scope::Queue("locked".into()))));
+    engine.submit(Command::admin(Lock(LockScope::Queue("locked".into()))));
     engine.run_batch();
     let admin = std::mem::take(&mut engine.jobs);
     for message in &leased {
@@ -374,7 +374,7 @@ fn cursors_of_a_limited_queue_are_read_in_bounded_steps() {
 #[ignore = "slow"]
 fn ready_sets_survive_unrelated_changes() {
     let mut engine = Harness::new(AMPLE_BYTES);
-    let cursors = |group: &str, partition: Option<&str>| Scope::Cursors {
+    let cursors = |group: &str, partition: Option<&str>| LockScope::Cursors {
         queue: "q".into(),
         group: group.into(),
         partition: partition.map(Into::into),
@@ -390,8 +390,8 @@ fn ready_sets_survive_unrelated_changes() {
     assert_eq!(engine.pop(pop_from_end("other")), NOTHING);
     for scope in [
         cursors("other", None),
-        Scope::Group { name: "other".into(), queue: None },
-        Scope::StreamQuery { name: "query".into(), source: "q".into() },
+        LockScope::Group { name: "other".into(), queue: None },
+        LockScope::StreamQuery { name: "query".into(), source: "q".into() },
     ] {
         engine.start(Command::admin(Lock(scope)));
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
-use crate::admin::{AdminContext, AdminOp, Rewind, Scope, Target};
+use crate::admin::{AdminContext, AdminOp, LockScope, Rewind, Target};
 use crate::storage::{
     CheckSubject, CursorState, ExpiredOffsets, ExpiryCheck, PartitionExpiry, QueueName,
 };
@@ -47,10 +47,12 @@ struct Statement {
 }
 
 impl AdminOp for Statement {
-    fn scope(&self) -> Scope {
+    fn scope(&self) -> LockScope {
         match self.seeking_group {
-            Some(name) => Scope::Cursors { queue: "q".into(), group: name.into(), partition: None },
-            None => Scope::Messages("q".into()),
+            Some(name) => {
+                LockScope::Cursors { queue: "q".into(), group: name.into(), partition: None }
+            }
+            None => LockScope::Messages("q".into()),
         }
     }
 

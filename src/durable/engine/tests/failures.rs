@@ -1,7 +1,7 @@
 //! Failed commits, unreadable data, and admin writes that overlap other requests.
 
 use super::*;
-use crate::admin::{AdminContext, AdminOp, Scope, Target};
+use crate::admin::{AdminContext, AdminOp, LockScope, Target};
 use crate::cache::Load;
 use queen_api::JsonResponse;
 use queen_auth::Action;
@@ -127,10 +127,10 @@ fn replay_skips_unreadable_dead_letters() {
 
 /// An admin operation whose effect the test applies to the store itself.
 #[derive(Debug)]
-pub(super) struct Lock(pub(super) Scope);
+pub(super) struct Lock(pub(super) LockScope);
 
 impl AdminOp for Lock {
-    fn scope(&self) -> Scope {
+    fn scope(&self) -> LockScope {
         self.0.clone()
     }
 
@@ -144,12 +144,13 @@ impl AdminOp for Lock {
 }
 
 pub(super) fn lock_queue(name: &str) -> Command {
-    Command::admin(Lock(Scope::Queue(name.into())))
+    Command::admin(Lock(LockScope::Queue(name.into())))
 }
 
 #[test]
 fn admin_write_blocks_only_its_scope() {
-    for scope in [Scope::Queue("q".into()), Scope::Group { name: "g".into(), queue: None }] {
+    for scope in [LockScope::Queue("q".into()), LockScope::Group { name: "g".into(), queue: None }]
+    {
         warm_and_cold(|engine| {
             engine.push("1");
             engine.pop(auto_ack(pop("q")));
@@ -184,7 +185,7 @@ fn purge_delays_only_the_pushes_that_use_cursors_or_the_partition_row() {
         engine.configure(|changes| changes.max_size = crate::types::OptionChange::Set(max_size));
         engine.push("p/0");
         engine.call(push_one("with_ttl/0", Some(1_000))).unwrap();
-        engine.submit(Command::admin(Lock(Scope::Messages("q".into()))));
+        engine.submit(Command::admin(Lock(LockScope::Messages("q".into()))));
         let request = engine.submit(push_one(path, ttl_ms));
         engine.run_batch();
         assert!(!engine.is_done(request), "a later push must be newer than the purge");
@@ -268,7 +269,7 @@ fn partition_of_an_expired_queue_does_not_join_its_successor() {
 fn admin_write_fails_with_the_commit_that_reserves_its_id() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.commit_hook = |_| statement_error(true);
-    let request = engine.start(Command::admin(Lock(Scope::Cursors {
+    let request = engine.start(Command::admin(Lock(LockScope::Cursors {
         queue: "q".into(),
         group: "g".into(),
         partition: None,

@@ -26,7 +26,7 @@ use uuid::Uuid;
 use self::store::MemoryStore;
 use super::scheduler::{RequestOutcome, Scheduler};
 use super::ticker::Ticker;
-use super::workers::{FinishedJob, Job};
+use super::workers::{EngineJob, FinishedJob};
 use super::{CacheLimits, DurableSettings, EngineRequest};
 use crate::queue::task::StepOutcome;
 use crate::storage::WriteSet;
@@ -56,7 +56,7 @@ struct Harness {
     store: MemoryStore,
     now_us: i64,
     tenant: TenantId,
-    jobs: VecDeque<Job>,
+    jobs: VecDeque<EngineJob>,
     outcomes: BTreeMap<u64, (EngineRequest, RequestOutcome)>,
     /// Decides whether a commit fails.
     commit_hook: fn(&WriteSet) -> Result<(), DbError>,
@@ -156,7 +156,7 @@ impl Harness {
     fn deliver(&mut self, finished: FinishedJob) {
         match finished {
             FinishedJob::Task(job, Ok(StepOutcome::Continue)) => {
-                self.jobs.push_back(Job::Task(job))
+                self.jobs.push_back(EngineJob::Task(job))
             }
             finished => self.scheduler.finish_job(finished).unwrap(),
         }

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::failures::{Lock, lock_queue, statement_error};
 use super::*;
-use crate::admin::Scope;
+use crate::admin::LockScope;
 use crate::engine::budget::PinBudget;
 
 #[derive(Default)]
@@ -83,7 +83,7 @@ fn simulate(queues: usize, cache_bytes: usize, pinned_bytes: usize, actions: &[(
                 engine.submit(lock_queue("ns.0"));
             }
             5 if n % 4 == 1 => {
-                engine.submit(Command::admin(Lock(Scope::Cursors {
+                engine.submit(Command::admin(Lock(LockScope::Cursors {
                     queue: "ns.0".into(),
                     group: ["g", "other"][n / 4 % 2].into(),
                     partition: [None, Some("1".into())][n / 8 % 2].clone(),

@@ -160,10 +160,9 @@ fn backlog_count_delays_only_the_timers_of_its_queue() {
         for _ in 0..50 {
             engine.now_us += 50_000;
             engine.run_once();
-            let (slow, others) = engine
-                .jobs
-                .drain(..)
-                .partition(|job| matches!(job, Job::Task(job) if job.task.kind == TaskKind::Read));
+            let (slow, others) = engine.jobs.drain(..).partition(
+                |job| matches!(job, EngineJob::Task(job) if job.task.kind == TaskKind::Read),
+            );
             engine.jobs = others;
             counts.extend(slow);
         }

@@ -2,7 +2,7 @@
 
 use super::failures::Lock;
 use super::*;
-use crate::admin::Scope;
+use crate::admin::LockScope;
 use crate::engine::InboxBudget;
 use crate::engine::budget::EngineBudget;
 use crate::storage::lease_id::{lease_scope, new_lease_id};
@@ -65,7 +65,10 @@ fn blocked_requests_leave_room_for_other_tenants() {
     }
     assert!(is_overloaded(&engine, engine.requests));
     assert!(
-        engine.jobs.drain(..).all(|job| matches!(job, Job::Load(job) if job.tenant == Some(BUSY)))
+        engine
+            .jobs
+            .drain(..)
+            .all(|job| matches!(job, EngineJob::Load(job) if job.tenant == Some(BUSY)))
     );
     engine.tenant = OTHER;
     assert_eq!(engine.push("uncached/p/x"), [queued(0)]);
@@ -142,7 +145,7 @@ fn deleting_a_group_keeps_the_loads_of_other_tenants() {
     engine.run_batch();
     let loaded = engine.jobs.pop_front().unwrap().run(Ok(&mut engine.store));
     engine.tenant = BUSY;
-    engine.start(Command::admin(Lock(Scope::Group { name: "g".into(), queue: None })));
+    engine.start(Command::admin(Lock(LockScope::Group { name: "g".into(), queue: None })));
     engine.deliver(loaded);
     engine.run_batch();
     assert!(engine.is_done(request));

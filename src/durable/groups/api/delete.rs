@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::{AdminContext, AdminOp, Rewind, Scope, Target};
+use crate::admin::{AdminContext, AdminOp, LockScope, Rewind, Target};
 use crate::queue::api::validate;
 use crate::types::Command;
 use queen_api::openapi::{Doc, Tag};
@@ -73,8 +73,11 @@ impl AdminOp for DeleteGroup {
         Some(Rewind { group: &self.group, queue: self.queue.as_deref(), is_seek: false })
     }
 
-    fn scope(&self) -> Scope {
-        Scope::Group { name: (*self.group).into(), queue: self.queue.as_deref().map(Into::into) }
+    fn scope(&self) -> LockScope {
+        LockScope::Group {
+            name: (*self.group).into(),
+            queue: self.queue.as_deref().map(Into::into),
+        }
     }
 
     fn permissions(&self) -> Vec<(Action, Target<'_>)> {

@@ -5,7 +5,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::{AdminContext, AdminOp, Rewind, Scope, Target};
+use crate::admin::{AdminContext, AdminOp, LockScope, Rewind, Target};
 use crate::queue::api::validate;
 use crate::types::{Command, DueKind};
 use queen_api::openapi::{Doc, Tag};
@@ -109,8 +109,8 @@ impl AdminOp for Seek {
         Some(Rewind { group: &self.group, queue: Some(&self.queue), is_seek: true })
     }
 
-    fn scope(&self) -> Scope {
-        Scope::Cursors {
+    fn scope(&self) -> LockScope {
+        LockScope::Cursors {
             queue: (*self.queue).into(),
             group: (*self.group).into(),
             partition: self.partition.as_deref().map(Into::into),

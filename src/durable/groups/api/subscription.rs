@@ -5,7 +5,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::{AdminContext, AdminOp, Scope, Target};
+use crate::admin::{AdminContext, AdminOp, LockScope, Target};
 use crate::queue::api::validate;
 use crate::types::Command;
 use queen_api::openapi::{Doc, Tag};
@@ -49,8 +49,8 @@ struct SubscriptionResponse<'a> {
 }
 
 impl AdminOp for SetSubscription {
-    fn scope(&self) -> Scope {
-        Scope::None
+    fn scope(&self) -> LockScope {
+        LockScope::None
     }
 
     fn permissions(&self) -> Vec<(Action, Target<'_>)> {

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::validate;
-use crate::admin::{AdminContext, AdminOp, Scope, Target};
+use crate::admin::{AdminContext, AdminOp, LockScope, Target};
 use crate::types::Command;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
@@ -35,8 +35,8 @@ struct DeleteQueueResponse<'a> {
 }
 
 impl AdminOp for DeleteQueue {
-    fn scope(&self) -> Scope {
-        Scope::Queue((*self.queue).into())
+    fn scope(&self) -> LockScope {
+        LockScope::Queue((*self.queue).into())
     }
 
     fn permissions(&self) -> Vec<(Action, Target<'_>)> {

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::validate;
-use crate::admin::{AdminContext, AdminOp, Scope, Target};
+use crate::admin::{AdminContext, AdminOp, LockScope, Target};
 use crate::types::Command;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::unknown::first_unknown_key;
@@ -46,8 +46,8 @@ struct PurgeQueueResponse {
 }
 
 impl AdminOp for PurgeQueue {
-    fn scope(&self) -> Scope {
-        Scope::Messages((*self.queue).into())
+    fn scope(&self) -> LockScope {
+        LockScope::Messages((*self.queue).into())
     }
 
     fn permissions(&self) -> Vec<(Action, Target<'_>)> {

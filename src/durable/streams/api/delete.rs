@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::admin::{AdminContext, AdminOp, Rewind, Scope, Target};
+use crate::admin::{AdminContext, AdminOp, LockScope, Rewind, Target};
 use crate::queue::api::validate;
 use crate::types::{Command, STREAM_GROUP_PREFIX};
 use queen_api::openapi::{Doc, Tag};
@@ -35,8 +35,8 @@ struct DeletedQuery<'a> {
 
 impl AdminOp for DeleteQuery {
     /// The source queue is not known yet, but every cycle and claim waits for the query's group.
-    fn scope(&self) -> Scope {
-        Scope::Group { name: (*self.group).into(), queue: None }
+    fn scope(&self) -> LockScope {
+        LockScope::Group { name: (*self.group).into(), queue: None }
     }
 
     fn rewind(&self) -> Option<Rewind<'_>> {

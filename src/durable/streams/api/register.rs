@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::nonempty_name;
-use crate::admin::{AdminContext, AdminOp, Scope, Target};
+use crate::admin::{AdminContext, AdminOp, LockScope, Target};
 use crate::queue::api::validate::name;
 use crate::types::Command;
 use queen_api::openapi::{Doc, Tag};
@@ -61,8 +61,8 @@ pub fn register(request: &Request<'_>) -> Result<Command, ApiError> {
 }
 
 impl AdminOp for RegisterQuery {
-    fn scope(&self) -> Scope {
-        Scope::StreamQuery {
+    fn scope(&self) -> LockScope {
+        LockScope::StreamQuery {
             name: self.name.as_str().into(),
             source: self.source_queue.as_str().into(),
         }

@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::admin::{AdminContext, AdminOp, Scope, Target};
+use crate::admin::{AdminContext, AdminOp, LockScope, Target};
 use crate::queue::api::{message_not_found, validate};
 use crate::storage::hash_of;
 use crate::storage::replace_nul;
@@ -121,8 +121,8 @@ impl AdminOp for RecordTrace {
         true
     }
 
-    fn scope(&self) -> Scope {
-        Scope::None
+    fn scope(&self) -> LockScope {
+        LockScope::None
     }
 
     fn permissions(&self) -> Vec<(Action, Target<'_>)> {

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use hashbrown::HashMap;
 
 use crate::cache::QueueKey;
-use crate::queue::planner::{Blocked, Plan, Planner};
+use crate::queue::planner::{Blocked, ExpiryPlan, Plan, Planner};
 use crate::queue::task::StepOutcome;
 use crate::storage::{BacklogPage, CheckSubject, DueScan, ExpiryCheck, Store, last_if_lagging};
 use crate::types::{DueKind, DueStep};
@@ -56,17 +56,17 @@ impl Planner<'_> {
                 (false, now_us) => match self.run_check(check, partitions) {
                     Ok(next_us) => next_us,
                     // Retry later if another request locks the queue, so other checks proceed.
-                    Err(Blocked) if self.needs.predecessor.take().is_some() => {
+                    Err(_) if self.needs.predecessor.take().is_some() => {
                         Some(now_us + self.settings.ttl_tick_us)
                     }
                     // Out of budget: requeue the check behind the others that are due.
-                    Err(Blocked)
+                    Err(_)
                         if matches!(check.subject, CheckSubject::Head(_))
                             && self.batch.has_spent_expiry() =>
                     {
                         Some(now_us)
                     }
-                    Err(Blocked) => return true,
+                    Err(_) => return true,
                 },
             };
             self.batch.writes.checks.entry(check.clone()).or_insert(false);
@@ -91,7 +91,11 @@ impl Planner<'_> {
     }
 
     /// Runs one check. Returns the time at which it must run again, or `None` to delete it.
-    fn run_check(&mut self, check: &ExpiryCheck, partitions: &BacklogPage) -> Plan<Option<i64>> {
+    fn run_check(
+        &mut self,
+        check: &ExpiryCheck,
+        partitions: &BacklogPage,
+    ) -> ExpiryPlan<Option<i64>> {
         let queue = self.queue(&check.queue.name)?;
         let Some(row) = self.cache.queue(queue).row.as_ref().filter(|row| row.id == check.queue_id)
         else {
@@ -99,7 +103,7 @@ impl Planner<'_> {
             return Ok(None);
         };
         match check.subject {
-            CheckSubject::Unused => self.delete_if_unused(&row.clone()),
+            CheckSubject::Unused => Ok(self.delete_if_unused(&row.clone())?),
             CheckSubject::Overflow => self.trim_overflow(queue).map(|()| None),
             CheckSubject::Head(id) => self.check_head(queue, id),
             CheckSubject::Segment { partition_id, start, end } => {
@@ -146,7 +150,7 @@ impl Planner<'_> {
     }
 
     /// Expires the oldest messages of partition `id`. Returns the time of its next check, if any.
-    fn check_head(&mut self, queue: QueueKey, id: i64) -> Plan<Option<i64>> {
+    fn check_head(&mut self, queue: QueueKey, id: i64) -> ExpiryPlan<Option<i64>> {
         let Some(partition) = self.partition_in(queue, id)? else {
             return Ok(None);
         };

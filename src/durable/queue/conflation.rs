@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 
-use super::planner::{Plan, Planner};
+use super::planner::{ExpiryPlan, Plan, Planner};
 use super::read::Messages;
 use super::settle::Settled;
 use crate::cache::{CursorRef, PartitionRef};
@@ -42,7 +42,7 @@ impl Planner<'_> {
         &mut self,
         cursor: CursorRef,
         waiting_since_us: Option<i64>,
-    ) -> Plan<Messages> {
+    ) -> ExpiryPlan<Messages> {
         let partition = cursor.partition;
         let backlog = self.cache.partition(partition).unconsumed(cursor.group_id);
         let mut newest = self.newest_visible(partition, backlog.clone())?;
@@ -60,7 +60,7 @@ impl Planner<'_> {
             }
             newest -= 1;
         }
-        self.read(partition, newest..newest + 1, 0)
+        Ok(self.read(partition, newest..newest + 1, 0)?)
     }
 
     /// The last offset of `backlog` whose `delayedProcessing` delay has passed. The delay of the

@@ -9,7 +9,7 @@
 //! `expire` and the expiry checks call [`Planner::dispose_deferred`], and `unblock` calls
 //! [`Planner::end_deferral`]. Every move of a cursor calls [`Planner::expiry_follows_cursor`].
 
-use super::planner::{Plan, Planner};
+use super::planner::{ExpiryPlan, Plan, Planner};
 use super::settle;
 use crate::cache::{CursorRef, PartitionRef};
 use crate::storage::{CheckSubject, CursorState};
@@ -41,7 +41,7 @@ impl Planner<'_> {
         &mut self,
         partition: PartitionRef,
         only_group_id: Option<i64>,
-    ) -> Plan<Option<i64>> {
+    ) -> ExpiryPlan<Option<i64>> {
         let expired = self.cache.partition(partition).expired.iter();
         let deferred = expired
             .flat_map(|expired| expired.deferred.iter().copied())

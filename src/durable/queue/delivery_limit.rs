@@ -11,7 +11,7 @@
 //! with the batch.
 
 use super::crashes;
-use super::planner::{Plan, Planner};
+use super::planner::{ExpiryPlan, Planner};
 use super::settle::{self, FailedMessage};
 use crate::cache::CursorRef;
 use crate::failures::Outcomes;
@@ -25,7 +25,7 @@ impl Planner<'_> {
         &mut self,
         cursor: CursorRef,
         omits_batch: bool,
-    ) -> Plan<Option<i64>> {
+    ) -> ExpiryPlan<Option<i64>> {
         let limit = self.options(cursor.partition.queue).max_deliveries as i32;
         let mut state = self.cache.cursor(cursor);
         let unsettled = self.delivered_range(cursor);

@@ -15,7 +15,7 @@
 use std::ops::Range;
 
 use super::batch::BATCH_EXPIRY_WORK;
-use super::planner::{Blocked, Plan, Planner};
+use super::planner::{Blocked, ExpiryPlan, ExpiryStop, Plan, Planner};
 use crate::cache::{CursorRef, PartitionRef, QueueKey};
 use crate::storage::{CheckSubject, ExpiredOffsets};
 use crate::types::{DueKind, QueueTtl, Record};
@@ -111,7 +111,7 @@ impl Planner<'_> {
         cursor: CursorRef,
         count: i64,
         waiting_since_us: Option<i64>,
-    ) -> Plan<Range<i64>> {
+    ) -> ExpiryPlan<Range<i64>> {
         let CursorRef { partition, group_id } = cursor;
         if !self.uses_expiry(partition) {
             self.pass_over_reserved(cursor);
@@ -137,8 +137,7 @@ impl Planner<'_> {
                 return Ok(start..end);
             };
             let result = self.expire(partition, due);
-            if is_start_live && start < first_due && std::mem::take(&mut self.needs.skips_partition)
-            {
+            if is_start_live && start < first_due && result == Err(ExpiryStop::SkipPartition) {
                 return Ok(start..end.min(first_due));
             }
             result?;
@@ -177,7 +176,7 @@ impl Planner<'_> {
     }
 
     /// Expires the due messages at the start of the backlog. Returns when the next one is due.
-    pub(crate) fn expire_head(&mut self, partition: PartitionRef) -> Plan<Option<i64>> {
+    pub(crate) fn expire_head(&mut self, partition: PartitionRef) -> ExpiryPlan<Option<i64>> {
         self.require_all_cursors(partition)?;
         let mut count = 1;
         loop {
@@ -195,7 +194,7 @@ impl Planner<'_> {
         &mut self,
         partition: PartitionRef,
         range: Range<i64>,
-    ) -> Plan<Option<i64>> {
+    ) -> ExpiryPlan<Option<i64>> {
         let ttl = self.options(partition.queue).ttl();
         let grace_us = self.settings.ttl_tick_us;
         let start = range.start.max(self.cache.backlog_start(partition));
@@ -222,7 +221,7 @@ impl Planner<'_> {
 
     /// Checks a bounded range of messages from `start` that a rewind has made pending again, and
     /// schedules a check for the rest. Their original checks ended when all groups consumed them.
-    pub(crate) fn expire_rewound(&mut self, partition: PartitionRef, start: i64) -> Plan<()> {
+    pub(crate) fn expire_rewound(&mut self, partition: PartitionRef, start: i64) -> ExpiryPlan<()> {
         self.wait_for(self.locks.any_group_holder(self.tenant))?;
         self.reserve_expiry_work(partition.queue)?;
         let Some(expired) = &self.cache.partition(partition).expired else {
@@ -255,7 +254,7 @@ impl Planner<'_> {
         &mut self,
         partition: PartitionRef,
         messages: Vec<(i64, Record)>,
-    ) -> Plan<()> {
+    ) -> ExpiryPlan<()> {
         let mut groups =
             Vec::from_iter(self.cache.queue(partition.queue).group_names.keys().copied());
         groups.sort_unstable();
@@ -281,7 +280,7 @@ impl Planner<'_> {
         groups: &[i64],
         offset: i64,
         record: Record,
-    ) -> Plan<()> {
+    ) -> ExpiryPlan<()> {
         self.reserve_expiry_work(partition.queue)?;
         let ttl = self.options(partition.queue).ttl();
         let cached = self.cache.partition(partition);
@@ -324,19 +323,21 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Charges one unit of expiry work, or returns [`Blocked`] if the batch has reached its limit.
+    /// Charges one unit of expiry work, or blocks if the batch has reached its limit.
     /// Once a single pop has done `BATCH_EXPIRY_WORK` units, all pops of the queue skip partitions
     /// with due messages for `ttl_tick_us`, and leave them to the expiry scan.
-    pub(super) fn reserve_expiry_work(&mut self, queue: QueueKey) -> Plan<()> {
+    pub(super) fn reserve_expiry_work(&mut self, queue: QueueKey) -> ExpiryPlan<()> {
         if let Some(work) = self.scratch.pop_expiry_work {
             let until_us = &mut self.cache.queue_mut(queue).pops_skip_until_us;
             if work >= BATCH_EXPIRY_WORK && *until_us <= self.now_us {
                 *until_us = self.now_us + self.settings.ttl_tick_us;
             }
-            self.needs.skips_partition = *until_us > self.now_us;
+            if *until_us > self.now_us {
+                return Err(ExpiryStop::SkipPartition);
+            }
         }
-        if self.needs.skips_partition || self.batch.has_spent_expiry() {
-            return Err(Blocked);
+        if self.batch.has_spent_expiry() {
+            return Err(ExpiryStop::Blocked);
         }
         self.batch.work += 1;
         self.charge_expiry_work(1);

@@ -10,7 +10,7 @@
 //! calls [`Planner::trim_overflowed`] after each attempt to plan a request. Both remove messages
 //! through `expire`.
 
-use super::planner::{Blocked, Plan, Planner, collect_all};
+use super::planner::{Blocked, ExpiryPlan, ExpiryStop, Plan, Planner, collect_all};
 use crate::cache::{Load, NO_GROUP_ID, PartitionRef, QueueKey};
 use crate::storage::{BacklogScan, CheckScan, CheckSubject};
 use crate::types::Record;
@@ -22,20 +22,33 @@ impl Planner<'_> {
     /// Expires the queue's due messages now, by running its checks without waiting for the expiry
     /// scan. The expiry scan deletes the checks later.
     pub(crate) fn expire_due(&mut self, queue: QueueKey) -> Plan<()> {
+        // Only pops skip partitions, and they do not call this.
+        self.run_due_checks(queue).map_err(|_| Blocked)
+    }
+
+    fn run_due_checks(&mut self, queue: QueueKey) -> ExpiryPlan<()> {
         if !self.options(queue).uses_ttl() {
             return Ok(());
         }
         let since_us = *self.scratch.full_since_us.get_or_insert(self.now_us);
         if let Some(mut checks) = self.cache.queue_mut(queue).due_checks.take() {
+            let mut stop = ExpiryStop::Blocked;
             checks.retain(|subject| {
-                self.batch.has_spent_expiry() || self.expire_subject(queue, subject).is_err()
+                if self.batch.has_spent_expiry() {
+                    return true;
+                }
+                let result = self.expire_subject(queue, subject);
+                if result == Err(ExpiryStop::SkipPartition) {
+                    stop = ExpiryStop::SkipPartition;
+                }
+                result.is_err()
             });
             checks.shrink_to_fit();
             let cached = self.cache.queue_mut(queue);
             let is_done = checks.is_empty();
             if !is_done || cached.next_due_us > since_us {
                 cached.due_checks = Some(checks);
-                return is_done.then_some(()).ok_or(Blocked);
+                return is_done.then_some(()).ok_or(stop);
             }
             cached.next_due_us = i64::MAX;
         }
@@ -44,11 +57,11 @@ impl Planner<'_> {
             // The expiry scan postpones the checks of a locked queue by a tick.
             until_us: self.now_us + self.settings.ttl_tick_us,
         };
-        self.load(Load::Checks(queue, scan))
+        Ok(self.load(Load::Checks(queue, scan))?)
     }
 
     /// Runs one check, and records when its next message is due.
-    fn expire_subject(&mut self, queue: QueueKey, subject: &CheckSubject) -> Plan<()> {
+    fn expire_subject(&mut self, queue: QueueKey, subject: &CheckSubject) -> ExpiryPlan<()> {
         let (id, range) = match *subject {
             CheckSubject::Head(id) => (id, None),
             CheckSubject::Segment { partition_id, start, end } => (partition_id, Some(start..end)),
@@ -79,7 +92,7 @@ impl Planner<'_> {
 
     /// Expires the oldest messages of a `dropOldest` queue until its backlog is within `maxSize`. Those
     /// that were due on arrival do not count.
-    pub(crate) fn trim_overflow(&mut self, queue: QueueKey) -> Plan<()> {
+    pub(crate) fn trim_overflow(&mut self, queue: QueueKey) -> ExpiryPlan<()> {
         let Some(max_size) = self.options(queue).overflow_size() else {
             return Ok(());
         };
@@ -87,7 +100,7 @@ impl Planner<'_> {
         if self.cache.queue(queue).backlog <= Some(max_size as i64) {
             return Ok(());
         }
-        self.expire_due(queue)?;
+        self.run_due_checks(queue)?;
         let tick_us = self.settings.ttl_tick_us;
         let tick = self.now_us / tick_us;
         let queue_id = self.cache.queue(queue).id();
@@ -119,7 +132,7 @@ impl Planner<'_> {
     /// Adds the partitions that have received messages to the queue's index of oldest messages.
     /// They are tracked in the ready set (the partitions with a backlog) of the placeholder
     /// `NO_GROUP_ID`.
-    fn index_heads(&mut self, queue: QueueKey) -> Plan<()> {
+    fn index_heads(&mut self, queue: QueueKey) -> ExpiryPlan<()> {
         loop {
             let ready = self.cache.queue_mut(queue).ready_set(NO_GROUP_ID);
             let ids = Vec::from_iter(ready.iter().take(STEP_PARTITIONS));
@@ -132,7 +145,7 @@ impl Planner<'_> {
                     group_id: NO_GROUP_ID,
                     after,
                 };
-                return self.load(Load::Backlog(queue, scan));
+                return Ok(self.load(Load::Backlog(queue, scan))?);
             }
             self.reserve_expiry_work(queue)?;
             collect_all(ids.into_iter().map(|id| {

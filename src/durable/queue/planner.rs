@@ -60,6 +60,24 @@ pub(crate) struct Blocked;
 
 pub(crate) type Plan<T> = Result<T, Blocked>;
 
+/// Why an operation that expires messages has not finished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ExpiryStop {
+    /// See [`Blocked`].
+    Blocked,
+    /// The request is a pop that may expire no more messages. It skips the partition instead of
+    /// waiting.
+    SkipPartition,
+}
+
+impl From<Blocked> for ExpiryStop {
+    fn from(Blocked: Blocked) -> ExpiryStop {
+        ExpiryStop::Blocked
+    }
+}
+
+pub(crate) type ExpiryPlan<T> = Result<T, ExpiryStop>;
+
 /// What a blocked request waits for. If nothing, it has yielded and continues in the next batch.
 #[derive(Default)]
 pub(crate) struct Needs {
@@ -75,8 +93,6 @@ pub(crate) struct Needs {
     pub(crate) task: Option<(TenantId, Task)>,
     /// An earlier request that must go first.
     pub(crate) predecessor: Option<Ticket>,
-    /// The pop may expire no more messages, so it skips the partition instead of waiting.
-    pub(crate) skips_partition: bool,
     /// Timers to fire in separate requests, one per queue. The request does not wait for them.
     pub(crate) deferred_timers: Vec<Vec<Timer>>,
 }

@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::batch::BATCH_EXPIRY_WORK;
 use super::crashes::{expired_leases, reported_count};
-use super::planner::{Blocked, Plan, Planner};
+use super::planner::{Blocked, ExpiryPlan, ExpiryStop, Plan, Planner};
 use super::read::Messages;
 use crate::cache::autopilot::{GroupKey, Lease};
 use crate::cache::{CursorRef, Load, PartitionRef, QueueKey};
@@ -299,9 +299,10 @@ impl Planner<'_> {
     /// Calls [`Self::select_from_partition`], but skips a partition that has too many messages to
     /// expire, and leaves those to background expiry. The cursor's deadline wakes waiting pops later.
     fn select_or_skip(&mut self, cursor: CursorRef, selection: &mut Selection) -> Plan<bool> {
-        let result = self.select_from_partition(cursor, selection);
-        if !std::mem::take(&mut self.needs.skips_partition) {
-            return result;
+        match self.select_from_partition(cursor, selection) {
+            Ok(is_ready) => return Ok(is_ready),
+            Err(ExpiryStop::Blocked) => return Err(Blocked),
+            Err(ExpiryStop::SkipPartition) => {}
         }
         let until_us = self.cache.queue(cursor.partition.queue).pops_skip_until_us;
         self.cache.set_deadline(cursor, Some(until_us));
@@ -320,7 +321,7 @@ impl Planner<'_> {
         &mut self,
         cursor: CursorRef,
         selection: &mut Selection,
-    ) -> Plan<bool> {
+    ) -> ExpiryPlan<bool> {
         let partition = self.require_cursor(cursor)?.partition;
         if self.is_withheld(cursor) {
             return Ok(false);

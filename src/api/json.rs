@@ -6,11 +6,13 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
+use std::str::FromStr;
 
 use serde::de::{
     DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
 use serde_json::value::RawValue;
+use strum::VariantNames;
 
 use super::raw_json::RESERVED_KEY;
 use super::unknown::unknown_name;
@@ -23,14 +25,16 @@ const ERROR_CHARS_MAX: usize = 200;
 
 /// A JSON object with a fixed set of keys. Other keys are rejected.
 pub trait Fields<'a>: Default {
+    /// An enum of the keys. Error messages list them in its order.
+    type Key: FromStr + VariantNames;
+
     /// Describes the object in error messages.
     const NAME: &'static str;
-    const KEYS: &'static [&'static str];
     /// Keys that clients may send, although they have no effect.
     const IGNORED: &'static [&'static str] = &[];
 
-    /// Reads the value of `KEYS[key]`.
-    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error>;
+    /// Reads the value of `key`.
+    fn read<A: MapAccess<'a>>(&mut self, key: Self::Key, map: &mut A) -> Result<(), A::Error>;
 
     /// The number of messages or acks in this object. [`Items`] limits their sum over an array.
     fn nested_items(&self) -> usize {
@@ -159,30 +163,30 @@ impl<'a, F: Fields<'a>> Visitor<'a> for Object<F> {
     }
 }
 
-/// Reads a key as its index in [`Fields::KEYS`], or as `None` if it is ignored.
+/// Reads a [`Fields::Key`], or `None` if the key is ignored.
 struct Key<F>(PhantomData<F>);
 
 impl<'a, F: Fields<'a>> DeserializeSeed<'a> for Key<F> {
-    type Value = Option<usize>;
+    type Value = Option<F::Key>;
 
-    fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<Option<usize>, D::Error> {
+    fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<Option<F::Key>, D::Error> {
         deserializer.deserialize_str(self)
     }
 }
 
 impl<'a, F: Fields<'a>> Visitor<'a> for Key<F> {
-    type Value = Option<usize>;
+    type Value = Option<F::Key>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("a key")
     }
 
-    fn visit_str<E: Error>(self, text: &str) -> Result<Option<usize>, E> {
-        let index = F::KEYS.iter().position(|key| *key == text);
-        if index.is_none() && !F::IGNORED.contains(&text) {
-            return Err(E::custom(unknown_name("field", text, F::KEYS)));
+    fn visit_str<E: Error>(self, text: &str) -> Result<Option<F::Key>, E> {
+        let key = text.parse().ok();
+        if key.is_none() && !F::IGNORED.contains(&text) {
+            return Err(E::custom(unknown_name("field", text, F::Key::VARIANTS)));
         }
-        Ok(index)
+        Ok(key)
     }
 }
 

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use bytes::BytesMut;
 use schemars::JsonSchema;
 use serde::de::MapAccess;
+use strum::{EnumString, IntoStaticStr, VariantNames};
 
 use super::{group_name, queue_name, schema};
 use crate::types::{Ack, AckItem, AckOutcome, AckStatus, Command};
@@ -27,19 +28,28 @@ pub(super) struct AckBody<'a> {
     acks: Option<Vec<AckItem<'a>>>,
 }
 
-impl<'a> Fields<'a> for AckBody<'a> {
-    const NAME: &'static str = "the body of an ack";
-    const KEYS: &'static [&'static str] = &["queue", "group", "acks"];
+#[derive(Clone, Copy, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "camelCase")]
+pub(super) enum BodyKey {
+    Queue,
+    Group,
+    Acks,
+}
 
-    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
-        let name = Self::KEYS[key];
+impl<'a> Fields<'a> for AckBody<'a> {
+    type Key = BodyKey;
+
+    const NAME: &'static str = "the body of an ack";
+
+    fn read<A: MapAccess<'a>>(&mut self, key: BodyKey, map: &mut A) -> Result<(), A::Error> {
+        let name = key.into();
         match key {
-            0 => store(&mut self.queue, name, map.next_value_seed(Text(name))?),
-            1 => {
+            BodyKey::Queue => store(&mut self.queue, name, map.next_value_seed(Text(name))?),
+            BodyKey::Group => {
                 let group = map.next_value_seed(NullableText(name))?;
                 store(&mut self.group, name, group)
             }
-            _ => {
+            BodyKey::Acks => {
                 let items = map.next_value_seed(Items {
                     key: name,
                     max: limits::BATCH_ITEMS_MAX,
@@ -79,18 +89,27 @@ impl<'a> Item<'a> {
     }
 }
 
+#[derive(Clone, Copy, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "camelCase")]
+enum ItemKey {
+    Id,
+    Attempts,
+    Status,
+}
+
 impl<'a> Fields<'a> for Item<'a> {
+    type Key = ItemKey;
+
     const NAME: &'static str = "an item of acks";
-    const KEYS: &'static [&'static str] = &["id", "attempts", "status"];
     /// Ephemeral queues have no dead-letter queue in which to record `error`.
     const IGNORED: &'static [&'static str] = &["error"];
 
-    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
-        let name = Self::KEYS[key];
+    fn read<A: MapAccess<'a>>(&mut self, key: ItemKey, map: &mut A) -> Result<(), A::Error> {
+        let name = key.into();
         match key {
-            0 => store(&mut self.id, name, map.next_value_seed(Text(name))?),
-            1 => store(&mut self.attempts, name, strict_json::next_value(map)?),
-            _ => {
+            ItemKey::Id => store(&mut self.id, name, map.next_value_seed(Text(name))?),
+            ItemKey::Attempts => store(&mut self.attempts, name, strict_json::next_value(map)?),
+            ItemKey::Status => {
                 let status = map.next_value_seed(NullableText(name))?;
                 store(&mut self.status, name, status)
             }

@@ -9,6 +9,7 @@ use queen_types::limits::NESTING_MAX;
 use serde::de::{Deserialize, DeserializeSeed, MapAccess};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+use strum::{EnumString, IntoStaticStr, VariantNames};
 
 use crate::Check;
 
@@ -111,23 +112,38 @@ fn depth(valid_json: &str) -> usize {
 
 /// The keys and values of a body with each kind of field that the routes have.
 #[derive(Debug, Default, PartialEq)]
-struct Body(Vec<(usize, Value)>);
+struct Body(Vec<(&'static str, Value)>);
+
+#[derive(Clone, Copy, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "camelCase")]
+enum BodyKey {
+    Text,
+    Payload,
+    Number,
+    Raw,
+    Items,
+}
 
 impl<'a> Fields<'a> for Body {
+    type Key = BodyKey;
+
     const NAME: &'static str = "a body";
-    const KEYS: &'static [&'static str] = &["text", "payload", "number", "raw", "items"];
     const IGNORED: &'static [&'static str] = &["ignored"];
 
-    fn read<A: MapAccess<'a>>(&mut self, index: usize, map: &mut A) -> Result<(), A::Error> {
-        let key = Self::KEYS[index];
+    fn read<A: MapAccess<'a>>(&mut self, key: BodyKey, map: &mut A) -> Result<(), A::Error> {
+        let name = key.into();
         let value = match key {
-            "text" => json!(map.next_value_seed(NullableText(key))?),
-            "payload" => json!(map.next_value::<JsonPayload<'_>>()?.text),
-            "number" => json!(strict_json::next_value::<Option<u64>, _>(map)?),
-            "raw" => json!(map.next_value::<Option<&RawValue>>()?.map(RawValue::get)),
-            _ => json!(map.next_value_seed(Items { key, max: 3, finish: |Body(it)| Ok(it) })?),
+            BodyKey::Text => json!(map.next_value_seed(NullableText(name))?),
+            BodyKey::Payload => json!(map.next_value::<JsonPayload<'_>>()?.text),
+            BodyKey::Number => json!(strict_json::next_value::<Option<u64>, _>(map)?),
+            BodyKey::Raw => json!(map.next_value::<Option<&RawValue>>()?.map(RawValue::get)),
+            BodyKey::Items => json!(map.next_value_seed(Items {
+                key: name,
+                max: 3,
+                finish: |Body(it)| Ok(it)
+            })?),
         };
-        self.0.push((index, value));
+        self.0.push((name, value));
         Ok(())
     }
 }

@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::de::MapAccess;
 use serde_json::Value;
 use serde_json::value::RawValue;
+use strum::{EnumString, IntoStaticStr, VariantNames};
 
 use super::push::items;
 use super::validate::{group, integer, partition_id, required};
@@ -53,28 +54,37 @@ pub(crate) struct AckFields<'a> {
     default_retry_limit: Option<&'a RawValue>,
 }
 
-impl<'a> Fields<'a> for AckFields<'a> {
-    const NAME: &'static str = "an ack";
-    const KEYS: &'static [&'static str] = &[
-        "transactionId",
-        "partitionId",
-        "status",
-        "consumerGroup",
-        "leaseId",
-        "error",
-        "defaultRetryLimit",
-    ];
+#[derive(Clone, Copy, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "camelCase")]
+pub(crate) enum AckKey {
+    TransactionId,
+    PartitionId,
+    Status,
+    ConsumerGroup,
+    LeaseId,
+    Error,
+    DefaultRetryLimit,
+}
 
-    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
-        let name = Self::KEYS[key];
+impl<'a> Fields<'a> for AckFields<'a> {
+    type Key = AckKey;
+
+    const NAME: &'static str = "an ack";
+
+    fn read<A: MapAccess<'a>>(&mut self, key: AckKey, map: &mut A) -> Result<(), A::Error> {
+        let name = key.into();
         let slot = match key {
-            0 => &mut self.transaction_id,
-            1 => return store(&mut self.partition_id, name, map.next_value()?),
-            2 => &mut self.status,
-            3 => &mut self.group,
-            4 => &mut self.lease_id,
-            5 => return store(&mut self.error, name, map.next_value_seed(LossyText(name))?),
-            _ => return store(&mut self.default_retry_limit, name, map.next_value()?),
+            AckKey::TransactionId => &mut self.transaction_id,
+            AckKey::PartitionId => return store(&mut self.partition_id, name, map.next_value()?),
+            AckKey::Status => &mut self.status,
+            AckKey::ConsumerGroup => &mut self.group,
+            AckKey::LeaseId => &mut self.lease_id,
+            AckKey::Error => {
+                return store(&mut self.error, name, map.next_value_seed(LossyText(name))?);
+            }
+            AckKey::DefaultRetryLimit => {
+                return store(&mut self.default_retry_limit, name, map.next_value()?);
+            }
         };
         store(slot, name, map.next_value_seed(NullableText(name))?)
     }
@@ -90,18 +100,26 @@ pub(super) struct BatchBody<'a> {
     group: Option<Option<Cow<'a, str>>>,
 }
 
-impl<'a> Fields<'a> for BatchBody<'a> {
-    const NAME: &'static str = "the body of a batch ack";
-    const KEYS: &'static [&'static str] = &["acknowledgments", "consumerGroup"];
+#[derive(Clone, Copy, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "camelCase")]
+pub(super) enum BatchKey {
+    Acknowledgments,
+    ConsumerGroup,
+}
 
-    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
-        let name = Self::KEYS[key];
+impl<'a> Fields<'a> for BatchBody<'a> {
+    type Key = BatchKey;
+
+    const NAME: &'static str = "the body of a batch ack";
+
+    fn read<A: MapAccess<'a>>(&mut self, key: BatchKey, map: &mut A) -> Result<(), A::Error> {
+        let name = key.into();
         match key {
-            0 => {
+            BatchKey::Acknowledgments => {
                 let acks = map.next_value_seed(items(name))?;
                 store(&mut self.acknowledgments, name, acks)
             }
-            _ => {
+            BatchKey::ConsumerGroup => {
                 let group = map.next_value_seed(NullableText(name))?;
                 store(&mut self.group, name, group)
             }

@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use schemars::JsonSchema;
 use serde::de::MapAccess;
 use serde_json::value::RawValue;
+use strum::{EnumString, IntoStaticStr, VariantNames};
 use uuid::Uuid;
 
 use super::validate::{check_nesting, name, partition, required};
@@ -56,13 +57,22 @@ struct PushBody<'a> {
     items: Option<Vec<Item<'a>>>,
 }
 
-impl<'a> Fields<'a> for PushBody<'a> {
-    const NAME: &'static str = "the body of a push";
-    const KEYS: &'static [&'static str] = &["items"];
+#[derive(Clone, Copy, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "camelCase")]
+enum BodyKey {
+    Items,
+}
 
-    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
-        let name = Self::KEYS[key];
-        store(&mut self.items, name, map.next_value_seed(items(name))?)
+impl<'a> Fields<'a> for PushBody<'a> {
+    type Key = BodyKey;
+
+    const NAME: &'static str = "the body of a push";
+
+    fn read<A: MapAccess<'a>>(&mut self, key: BodyKey, map: &mut A) -> Result<(), A::Error> {
+        let name = key.into();
+        match key {
+            BodyKey::Items => store(&mut self.items, name, map.next_value_seed(items(name))?),
+        }
     }
 }
 
@@ -96,32 +106,37 @@ pub(crate) struct Item<'a> {
     ttl_seconds: Option<&'a RawValue>,
 }
 
+#[derive(Clone, Copy, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "camelCase")]
+pub(crate) enum ItemKey {
+    Queue,
+    Partition,
+    TransactionId,
+    Payload,
+    Data,
+    TraceId,
+    TtlMs,
+    TtlSeconds,
+}
+
 impl<'a> Fields<'a> for Item<'a> {
+    type Key = ItemKey;
+
     const NAME: &'static str = "an item";
     /// Only the broker sets these.
     const IGNORED: &'static [&'static str] = &["producerSub", "createdAt", "timestamp"];
-    const KEYS: &'static [&'static str] = &[
-        "queue",
-        "partition",
-        "transactionId",
-        "payload",
-        "data",
-        "traceId",
-        "ttlMs",
-        "ttlSeconds",
-    ];
 
-    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
-        let name = Self::KEYS[key];
+    fn read<A: MapAccess<'a>>(&mut self, key: ItemKey, map: &mut A) -> Result<(), A::Error> {
+        let name = key.into();
         let text = match key {
-            0 => &mut self.queue,
-            1 => &mut self.partition,
-            2 => &mut self.transaction_id,
-            3 => return store(&mut self.payload, name, map.next_value()?),
-            4 => return store(&mut self.data, name, map.next_value()?),
-            5 => return store(&mut self.trace_id, name, map.next_value()?),
-            6 => return store(&mut self.ttl_ms, name, map.next_value()?),
-            _ => return store(&mut self.ttl_seconds, name, map.next_value()?),
+            ItemKey::Queue => &mut self.queue,
+            ItemKey::Partition => &mut self.partition,
+            ItemKey::TransactionId => &mut self.transaction_id,
+            ItemKey::Payload => return store(&mut self.payload, name, map.next_value()?),
+            ItemKey::Data => return store(&mut self.data, name, map.next_value()?),
+            ItemKey::TraceId => return store(&mut self.trace_id, name, map.next_value()?),
+            ItemKey::TtlMs => return store(&mut self.ttl_ms, name, map.next_value()?),
+            ItemKey::TtlSeconds => return store(&mut self.ttl_seconds, name, map.next_value()?),
         };
         store(text, name, map.next_value_seed(NullableText(name))?)
     }
@@ -134,7 +149,7 @@ fn decode(body: BodyBytes<'_>) -> Result<Vec<PushItem>, ApiError> {
     let mut validated = Vec::with_capacity(items.len());
     for (position, item) in items.into_iter().enumerate() {
         if item.data.is_some() {
-            let problem = unknown_name("field", "data", Item::KEYS);
+            let problem = unknown_name("field", "data", ItemKey::VARIANTS);
             return Err(ApiError::bad_request(format!("items[{position}]: {problem}")));
         }
         let field_path = |field: &str| format!("items[{position}].{field}");

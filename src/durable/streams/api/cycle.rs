@@ -2,6 +2,7 @@
 //! state in one partition, the messages that it produced, and the ack of the messages that it read.
 
 use std::borrow::Cow;
+use std::str::FromStr;
 
 use hashlink::LinkedHashMap;
 use schemars::JsonSchema;
@@ -9,10 +10,11 @@ use serde::de::{IgnoredAny, MapAccess};
 use serde::{Deserialize, Serialize};
 use serde_json::Number;
 use serde_json::value::RawValue;
+use strum::VariantNames;
 
 use super::{id, nonempty_name};
 use crate::queue::api::ack::{ack_error_message, parse_status};
-use crate::queue::api::push::Item;
+use crate::queue::api::push::{Item, ItemKey};
 use crate::queue::api::validate::{check_nesting, name};
 use crate::transaction::api::describe_rollback;
 use crate::types::{
@@ -156,25 +158,53 @@ struct SinkItem<'a> {
     link: Option<IgnoredAny>,
 }
 
-impl<'a> Fields<'a> for SinkItem<'a> {
-    const NAME: &'static str = Item::NAME;
-    const KEYS: &'static [&'static str] = &{
-        let mut keys = ["messageId"; Item::KEYS.len() + 2];
-        keys[Item::KEYS.len() + 1] = "link";
-        keys.split_at_mut(Item::KEYS.len()).0.copy_from_slice(Item::KEYS);
+enum SinkKey {
+    Item(ItemKey),
+    MessageId,
+    Link,
+}
+
+impl SinkKey {
+    const MESSAGE_ID: &str = "messageId";
+    const LINK: &str = "link";
+}
+
+impl VariantNames for SinkKey {
+    const VARIANTS: &[&str] = &{
+        let mut keys = [SinkKey::MESSAGE_ID; ItemKey::VARIANTS.len() + 2];
+        keys[ItemKey::VARIANTS.len() + 1] = SinkKey::LINK;
+        keys.split_at_mut(ItemKey::VARIANTS.len()).0.copy_from_slice(ItemKey::VARIANTS);
         keys
     };
+}
+
+impl FromStr for SinkKey {
+    type Err = strum::ParseError;
+
+    fn from_str(text: &str) -> Result<SinkKey, Self::Err> {
+        match text {
+            SinkKey::MESSAGE_ID => Ok(SinkKey::MessageId),
+            SinkKey::LINK => Ok(SinkKey::Link),
+            _ => text.parse().map(SinkKey::Item),
+        }
+    }
+}
+
+impl<'a> Fields<'a> for SinkItem<'a> {
+    type Key = SinkKey;
+
+    const NAME: &'static str = Item::NAME;
     /// Only the broker sets this.
     const IGNORED: &'static [&'static str] = &["producerSub"];
 
-    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
-        match Self::KEYS[key] {
-            name @ "messageId" => {
-                let text = map.next_value_seed(NullableText(name))?;
-                store(&mut self.message_id, name, text)
+    fn read<A: MapAccess<'a>>(&mut self, key: SinkKey, map: &mut A) -> Result<(), A::Error> {
+        match key {
+            SinkKey::Item(key) => self.item.read(key, map),
+            SinkKey::MessageId => {
+                let text = map.next_value_seed(NullableText(SinkKey::MESSAGE_ID))?;
+                store(&mut self.message_id, SinkKey::MESSAGE_ID, text)
             }
-            name @ "link" => store(&mut self.link, name, map.next_value()?),
-            _ => self.item.read(key, map),
+            SinkKey::Link => store(&mut self.link, SinkKey::LINK, map.next_value()?),
         }
     }
 }

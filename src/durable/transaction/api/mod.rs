@@ -9,10 +9,11 @@ use std::borrow::Cow;
 use schemars::JsonSchema;
 use serde::de::{Error, MapAccess};
 use serde_json::value::RawValue;
+use strum::{EnumString, IntoStaticStr, VariantNames};
 
 pub(crate) use self::response::{TransactionResponse, describe_rollback};
-use crate::queue::api::ack::AckFields;
-use crate::queue::api::push::{Item, items, reject_binary};
+use crate::queue::api::ack::{AckFields, AckKey};
+use crate::queue::api::push::{Item, ItemKey, items, reject_binary};
 use crate::types::{Command, Transaction, TransactionOp};
 use crate::{kv, timers};
 use queen_api::json::{Fields, Nullable, NullableText, parse_body, store};
@@ -58,15 +59,27 @@ struct TransactionBody<'a> {
     timers: Option<&'a RawValue>,
 }
 
-impl<'a> Fields<'a> for TransactionBody<'a> {
-    const NAME: &'static str = "the body of a transaction";
-    const KEYS: &'static [&'static str] = &["operations", "requiredLeases", "kv", "timers"];
+#[derive(Clone, Copy, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "camelCase")]
+enum BodyKey {
+    Operations,
+    RequiredLeases,
+    Kv,
+    Timers,
+}
 
-    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
-        let name = Self::KEYS[key];
+impl<'a> Fields<'a> for TransactionBody<'a> {
+    type Key = BodyKey;
+
+    const NAME: &'static str = "the body of a transaction";
+
+    fn read<A: MapAccess<'a>>(&mut self, key: BodyKey, map: &mut A) -> Result<(), A::Error> {
+        let name = key.into();
         match key {
-            0 => store(&mut self.operations, name, map.next_value_seed(Nullable(items(name)))?),
-            1 => {
+            BodyKey::Operations => {
+                store(&mut self.operations, name, map.next_value_seed(Nullable(items(name)))?)
+            }
+            BodyKey::RequiredLeases => {
                 let leases = strict_json::next_value(map).map_err(|_| {
                     A::Error::custom(format_args!(
                         "requiredLeases must be an array of strings, at most {}",
@@ -75,8 +88,8 @@ impl<'a> Fields<'a> for TransactionBody<'a> {
                 })?;
                 store(&mut self.required_leases, name, leases)
             }
-            2 => store(&mut self.kv, name, map.next_value()?),
-            _ => store(&mut self.timers, name, map.next_value()?),
+            BodyKey::Kv => store(&mut self.kv, name, map.next_value()?),
+            BodyKey::Timers => store(&mut self.timers, name, map.next_value()?),
         }
     }
 }
@@ -88,45 +101,51 @@ struct Operation<'a> {
     items: Option<Option<Vec<Item<'a>>>>,
     item: Item<'a>,
     ack: AckFields<'a>,
-    /// The keys that were present, one bit per index in `KEYS`.
+    /// The keys that were present, one bit per [`OperationKey`].
     present: u32,
 }
 
+#[derive(Clone, Copy, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "camelCase")]
+enum OperationKey {
+    Type,
+    Items,
+    TransactionId,
+    Queue,
+    Partition,
+    Payload,
+    Data,
+    TraceId,
+    TtlMs,
+    TtlSeconds,
+    PartitionId,
+    Status,
+    ConsumerGroup,
+    LeaseId,
+    Error,
+    DefaultRetryLimit,
+}
+
 impl<'a> Fields<'a> for Operation<'a> {
+    type Key = OperationKey;
+
     const NAME: &'static str = "an operation";
     const IGNORED: &'static [&'static str] = Item::IGNORED;
-    const KEYS: &'static [&'static str] = &[
-        "type",
-        "items",
-        "transactionId",
-        "queue",
-        "partition",
-        "payload",
-        "data",
-        "traceId",
-        "ttlMs",
-        "ttlSeconds",
-        "partitionId",
-        "status",
-        "consumerGroup",
-        "leaseId",
-        "error",
-        "defaultRetryLimit",
-    ];
 
-    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
-        let name = Self::KEYS[key];
-        self.present |= 1 << key;
-        let position = |keys: &[&str]| keys.iter().position(|known| *known == name);
-        match name {
-            "type" => store(&mut self.kind, name, map.next_value_seed(NullableText(name))?),
-            "items" => store(&mut self.items, name, map.next_value_seed(Nullable(items(name)))?),
+    fn read<A: MapAccess<'a>>(&mut self, key: OperationKey, map: &mut A) -> Result<(), A::Error> {
+        let name: &str = key.into();
+        self.present |= 1 << key as u32;
+        match key {
+            OperationKey::Type => {
+                store(&mut self.kind, name, map.next_value_seed(NullableText(name))?)
+            }
+            OperationKey::Items => {
+                store(&mut self.items, name, map.next_value_seed(Nullable(items(name)))?)
+            }
             // Pushes and acks share `transactionId`; it is stored with the ack fields.
-            _ => match (position(AckFields::KEYS), position(Item::KEYS)) {
-                (Some(key), _) => self.ack.read(key, map),
-                (None, Some(key)) => self.item.read(key, map),
-                (None, None) => unreachable!("{name} is neither an ack key nor an item key"),
-            },
+            _ if let Ok(key) = AckKey::try_from(name) => self.ack.read(key, map),
+            _ if let Ok(key) = ItemKey::try_from(name) => self.item.read(key, map),
+            _ => unreachable!("{name} is neither an ack key nor an item key"),
         }
     }
 
@@ -184,12 +203,14 @@ impl<'a> Operation<'a> {
     fn misplaced_key(&self) -> Option<&'static str> {
         let allowed = match self.kind.as_ref()?.as_deref()? {
             "push" if matches!(self.items, Some(Some(_))) => &["items"],
-            "push" => Item::KEYS,
-            "ack" => AckFields::KEYS,
+            "push" => ItemKey::VARIANTS,
+            "ack" => AckKey::VARIANTS,
             _ => return None,
         };
-        let present =
-            Self::KEYS.iter().enumerate().filter(|(index, _)| self.present & (1 << index) != 0);
+        let present = OperationKey::VARIANTS
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| self.present & (1 << index) != 0);
         let mut keys = present.map(|(_, key)| *key);
         keys.find(|key| *key != "type" && !allowed.contains(key) && !self.is_null(key))
     }

@@ -9,7 +9,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-readonly all_areas=accounts,retries,ranking,overload,shares,quotas,cursors,removals,eviction,exclusion,gaps,scanner
+readonly all_areas=accounts,retries,ranking,overload,shares,quotas,cursors,removals,eviction,exclusion,gaps,scanner,reader
 is_listing=false selected=$all_areas
 while [[ ${1:-} == --* ]]; do
   case $1=${2:-} in
@@ -50,7 +50,8 @@ patterns[removals]="($shard/reclaim|$shard/partition/ring|$registry)/abandoned(/
 patterns[eviction]="$shard/push/(eviction\.rs|capacity\.rs.*::reserve_by_evicting\b)|src/ephemeral/types/overdraft\.rs"
 patterns[exclusion]="src/cluster/exclusion\.rs"
 patterns[gaps]="src/messaging/topics/move_gaps\.rs"
-patterns[scanner]="src/api/(scan/|cursor\.rs)"
+patterns[scanner]="src/json-scan/"
+patterns[reader]="src/api/cursor\.rs"
 
 # Prints the sample of each area of a package. Values that cargo-mutants guesses for a type rarely
 # compile, and `shrink` only frees memory.
@@ -116,7 +117,8 @@ test_package queen-ephemeral cursors removals eviction -- "${simulation[@]}" \
   -- mesh:: single_shard:: shard:: registry:: overdraft::
 test_package queen-cluster exclusion -- "${simulation[@]}" -- exclusion::
 test_package queen-messaging gaps -- "${simulation[@]}" -- move_gaps:: messaging::topics::
-test_package queen-api scanner -- --
+test_package queen-json-scan scanner -- --package=queen-api --
+test_package queen-api reader -- --
 
 if ! $is_listing; then
   echo "Survivors, after $((SECONDS / 60)) minutes:"

@@ -5,6 +5,8 @@
 //! through [`Request::json`] and [`JsonResponse::new`]. Push, pop and ack use the hand-written
 //! helpers in `json` and `write_json`, which reduce allocation.
 
+#![forbid(unsafe_code)]
+
 mod body;
 mod cursor;
 mod error;
@@ -16,7 +18,6 @@ pub mod raw_json;
 mod reader;
 mod request;
 mod response;
-mod scan;
 pub mod series;
 pub mod strict_json;
 pub mod timestamp;

@@ -2,7 +2,7 @@
 
 use serde::de::IgnoredAny;
 
-use super::scan;
+use queen_json_scan as scan;
 
 /// Whether `json` is valid, and its arrays and objects are nested more than `max` levels deep.
 pub fn is_deeper_than(json: &str, max: usize) -> bool {

@@ -412,7 +412,7 @@ mod tests {
     use serde::de::IgnoredAny;
 
     use super::*;
-    use crate::scan::{PAYLOAD_DEPTH_MAX, value};
+    use crate::{PAYLOAD_DEPTH_MAX, value};
 
     /// Both scanners must find the same end as `serde_json`, or none if it finds an error.
     fn check(text: &str) {

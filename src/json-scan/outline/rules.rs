@@ -14,7 +14,7 @@ const LEVEL_BITS: usize = 4;
 /// The deepest level in a payload. The next one is an error from either side.
 pub(super) const LEVEL_MAX: usize = 11;
 
-const _: () = assert!(LEVEL_MAX <= crate::scan::PAYLOAD_DEPTH_MAX);
+const _: () = assert!(LEVEL_MAX <= crate::PAYLOAD_DEPTH_MAX);
 
 /// Marks the brackets of level 1, up to the first error.
 #[inline(always)]

@@ -8,7 +8,7 @@ use super::bits::Vector;
 use super::model::Model;
 use super::rules::{LEVEL_MAX, outer_brackets};
 use super::{Outline, WORD_BITS};
-use crate::scan::value;
+use crate::value;
 
 const VECTOR_BYTES: usize = Model::BYTES;
 const CHUNK_BYTES: usize = Model::CHUNK_BYTES;

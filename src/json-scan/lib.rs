@@ -17,7 +17,7 @@ use queen_types::limits::NESTING_MAX;
 use outline::Outline;
 
 /// The lowest limit of any route, so that no route has to scan a payload again.
-pub(crate) const PAYLOAD_DEPTH_MAX: usize = NESTING_MAX - 1;
+pub const PAYLOAD_DEPTH_MAX: usize = NESTING_MAX - 1;
 
 /// Below this length, [`value`] takes fewer instructions than one block of AVX2.
 const TINY_BYTES: usize = 48;
@@ -27,7 +27,7 @@ const OUTLINED_BYTES_MIN: usize = 448;
 
 /// Selects the fastest scanner for each value of one text. Each input is a shorter suffix of it.
 #[derive(Default)]
-pub(crate) struct Scanner {
+pub struct Scanner {
     /// Predicts the length of the next array or object, because a batch has similar payloads.
     longest_container_bytes: Option<usize>,
     /// Made at most once, which keeps the time linear in the text.
@@ -37,7 +37,7 @@ pub(crate) struct Scanner {
 impl Scanner {
     /// Like [`Self::value`], but also validates the payloads that follow, if that is faster.
     #[inline(always)]
-    pub(crate) fn payload<'a>(&mut self, input: &'a [u8]) -> Option<&'a [u8]> {
+    pub fn payload<'a>(&mut self, input: &'a [u8]) -> Option<&'a [u8]> {
         if let [b'[' | b'{', ..] = input {
             if self.outline.is_none() && input.len() >= OUTLINED_BYTES_MIN {
                 self.outline = Some(Outline::of(input));
@@ -51,7 +51,7 @@ impl Scanner {
 
     /// Skips a value of at most [`PAYLOAD_DEPTH_MAX`] levels, which starts `input`.
     #[inline(always)]
-    pub(crate) fn value<'a>(&mut self, input: &'a [u8]) -> Option<&'a [u8]> {
+    pub fn value<'a>(&mut self, input: &'a [u8]) -> Option<&'a [u8]> {
         let rest = value_of_about(input, self.longest_container_bytes.unwrap_or(input.len()))?;
         if let [b'[' | b'{', ..] = input {
             let bytes = input.len() - rest.len();
@@ -75,7 +75,7 @@ fn value_of_about(input: &[u8], likely_bytes: usize) -> Option<&[u8]> {
 
 /// Skips a value with at most `levels` levels of arrays and objects, which bounds the recursion.
 #[inline(always)]
-pub(crate) fn value(input: &[u8], levels: usize) -> Option<&[u8]> {
+pub fn value(input: &[u8], levels: usize) -> Option<&[u8]> {
     match whitespace(input) {
         [b'"', rest @ ..] => string(rest),
         [b'{', rest @ ..] => items::<b'}'>(rest, levels.checked_sub(1)?),
@@ -115,7 +115,7 @@ fn items<const CLOSE: u8>(mut input: &[u8], levels: usize) -> Option<&[u8]> {
 
 /// Skips `byte` and any whitespace before it.
 #[inline]
-pub(crate) fn token(input: &[u8], byte: u8) -> Option<&[u8]> {
+pub fn token(input: &[u8], byte: u8) -> Option<&[u8]> {
     match input.split_first()? {
         (first, rest) if *first == byte => Some(rest),
         (..=b' ', _) => whitespace(input).strip_prefix(&[byte]),
@@ -124,7 +124,7 @@ pub(crate) fn token(input: &[u8], byte: u8) -> Option<&[u8]> {
 }
 
 #[inline]
-pub(crate) fn whitespace(mut input: &[u8]) -> &[u8] {
+pub fn whitespace(mut input: &[u8]) -> &[u8] {
     while let [b' ' | b'\t' | b'\n' | b'\r', rest @ ..] = input {
         cold_path();
         input = rest;
@@ -157,7 +157,7 @@ fn escape(input: &[u8]) -> Option<&[u8]> {
 
 /// Skips to the first quote, backslash or control character.
 #[inline(always)]
-pub(crate) fn unescaped(mut input: &[u8]) -> &[u8] {
+pub fn unescaped(mut input: &[u8]) -> &[u8] {
     let repeat = |byte| u64::from_le_bytes([byte; 8]);
     while let Some((chunk, rest)) = input.split_first_chunk() {
         // Subtracting n from an ASCII byte sets its high bit if the byte is below n. The borrow only
@@ -200,8 +200,9 @@ fn digits(input: &[u8]) -> Option<&[u8]> {
     (count > 0).then(|| &input[count..])
 }
 
-/// Whether `json` may contain `RESERVED_KEY`, with or without escapes.
-pub(crate) fn may_have_reserved_key(json: &[u8]) -> bool {
+/// Whether `json` may contain the key that `serde_json` reserves for raw values, with or without
+/// escapes.
+pub fn may_have_reserved_key(json: &[u8]) -> bool {
     // Building a finder costs as much as searching a small body.
     static PREFIX: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new(b"$serde_json"));
     static ESCAPE: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new(b"\\u00"));

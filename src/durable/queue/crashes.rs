@@ -24,7 +24,7 @@ fn suspect_count(options: &QueueOptions) -> i32 {
 
 /// The count of the next message of a cursor that has no live lease.
 pub(super) fn expired_leases(cursor: &CursorState, options: &QueueOptions) -> i32 {
-    // Every move of a cursor resets `attempts`, even on an older broker, and so resets this count.
+    // Every move of a cursor resets `attempts`, and so resets this count.
     let stored = cursor.expired_leases.min(cursor.attempts);
     match cursor.lease_id {
         Some(_) if stored < suspect_count(options) => stored + 1,

@@ -1,4 +1,4 @@
-//! Counts the open connections, and assigns each new one to the core that has the fewest.
+//! Assigns each new connection to the core that has the fewest.
 //!
 //! The kernel chooses a core's listener by a hash, which is uneven for a small number of
 //! connections. The accepting core therefore passes the socket on, before reading from it, if
@@ -8,49 +8,15 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 
-use super::limit::SharedLimit;
+use super::shared_limit::{ConnectionCount, Counted, SharedLimit};
 use queen_runtime::Notifier;
 
 /// Connections that may wait for one core. This keeps a stalled core with few connections from
 /// attracting all new ones.
 const INBOX_CONNECTIONS_MAX: usize = 64;
-
-/// A number of open connections.
-#[derive(Clone, Debug, Default)]
-pub struct ConnectionCount(Arc<AtomicUsize>);
-
-impl ConnectionCount {
-    pub fn get(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    /// Counts one more connection, or returns `None` if `maximum` are open.
-    pub(super) fn acquire(&self, maximum: usize) -> Option<Counted> {
-        let added = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |open| {
-            (open < maximum).then_some(open + 1)
-        });
-        added.ok().map(|_| Counted(self.clone()))
-    }
-
-    fn add(&self) -> Counted {
-        self.0.fetch_add(1, Ordering::Relaxed);
-        Counted(self.clone())
-    }
-}
-
-/// Keeps a connection in a [`ConnectionCount`] until dropped.
-#[derive(Debug)]
-pub struct Counted(ConnectionCount);
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
 
 /// Counts a connection towards the total and towards its core's load, until dropped.
 #[derive(Debug)]

@@ -11,10 +11,10 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
-use super::balancer::{Balancer, ConnectionCount, Counted};
+use super::balancer::Balancer;
+use super::shared_limit::{CoreState, Counted};
 use queen_http::ParseError;
 use queen_types::MonoTime;
 
@@ -29,8 +29,6 @@ pub const EVICTION_GRACE_MS: u64 = 250;
 /// A core evicts at most its anonymous connections divided by this at once.
 const BATCH_DIVISOR: usize = 16;
 
-const WARNING_INTERVAL_MS: u64 = 10_000;
-
 pub const TOO_MANY_CONNECTIONS: ParseError = ParseError {
     status: 503,
     code: "too_many_connections",
@@ -41,49 +39,6 @@ pub const TOO_MANY_CONNECTIONS: ParseError = ParseError {
 pub(super) trait Evict {
     /// Closes the connection without a response.
     fn evict(&self);
-}
-
-/// The state that all cores share.
-#[derive(Debug)]
-pub(super) struct SharedLimit {
-    pub(super) admitted: ConnectionCount,
-    cores: Box<[CoreState]>,
-    eviction_warning: Throttle,
-    rejection_warning: Throttle,
-}
-
-#[derive(Debug)]
-struct CoreState {
-    /// The start of the core's oldest anonymous connection.
-    oldest_us: AtomicU64,
-    /// Asks the core to evict connections that started before this time. 0 if there is no request.
-    cutoff_us: AtomicU64,
-}
-
-impl SharedLimit {
-    pub(super) fn new(cores: usize) -> SharedLimit {
-        let core = |_| CoreState { oldest_us: MonoTime::NEVER.as_us().into(), cutoff_us: 0.into() };
-        SharedLimit {
-            admitted: ConnectionCount::default(),
-            cores: (0..cores).map(core).collect(),
-            eviction_warning: Throttle::default(),
-            rejection_warning: Throttle::default(),
-        }
-    }
-}
-
-/// Limits the rate of a warning.
-#[derive(Debug, Default)]
-struct Throttle {
-    next_us: AtomicU64,
-}
-
-impl Throttle {
-    fn is_due(&self, now: MonoTime) -> bool {
-        let next_us = now.after_ms(WARNING_INTERVAL_MS).as_us();
-        let advance = |due_us| (due_us <= now.as_us()).then_some(next_us);
-        self.next_us.try_update(Relaxed, Relaxed, advance).is_ok()
-    }
 }
 
 /// The start of an anonymous connection, and a number that makes it unique.

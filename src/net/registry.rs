@@ -12,12 +12,13 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use slab::Slab;
 
-use super::balancer::{Counted, SocketCharge};
+use super::balancer::SocketCharge;
 use super::connection;
 use super::deadline::{ConnectionKey, Deadlines, TimeoutKind};
 use super::handle::{ConnectionHandle, WaitReason};
 use super::input::BufferPool;
 use super::limit::{ConnectionLimit, Evict, LimitEntry};
+use super::shared_limit::Counted;
 use super::websocket::WebSocket;
 use super::{AdmissionPolicy, ConnectionBudget, HttpService, Settings};
 use queen_http::{FieldSlots, Head, ResponseStyle};

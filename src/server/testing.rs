@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use crate::request::forwarding::payload;
-use crate::routing::router::{DELETE, GET, POST, PUT, Routed, Router};
+use crate::routing::route::{DELETE, GET, POST, PUT};
+use crate::routing::router::{Routed, Router};
 use crate::routing::routes::{PEER_ROUTES, ROUTES, SPOOL_REPLAY_PATH};
 use queen_api::{ApiError, BodyBytes, JsonResponse, Request};
 use queen_auth::{Access, OriginPolicy, TENANT_HEADER};

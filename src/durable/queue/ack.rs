@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::batch::IDS_PER_WORK;
 use super::planner::{Blocked, Plan, Planner, collect_all};
-use super::search::SearchExtent;
+use super::search_state::SearchExtent;
 use super::settle::{
     AckItem, AckTime, FailedMessage, LeaseCheck, Settled, renew, renewal, retry_window_ms, settle,
     unprocessed_from,

@@ -11,7 +11,7 @@ use hashbrown::HashMap;
 use uuid::Uuid;
 
 use super::planner::{Plan, Planner, collect_all};
-use super::search::{FoundMessage, SearchExtent};
+use super::search_state::{FoundMessage, SearchExtent};
 use super::task::{StepOutcome, Task, TaskKind};
 use crate::cache::{PartitionRef, QueueKey};
 use crate::storage::hash_of;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use super::search::Searches;
+use super::search_state::Searches;
 use crate::admin::LockScope;
 use crate::cache::Cache;
 use crate::storage::{

@@ -20,6 +20,8 @@ use super::format::{
 };
 
 pub(super) const SPOOL_EXTENSION: &str = "spool";
+pub(super) const DAMAGED_EXTENSION: &str = "damaged";
+pub(super) const EXPIRED_EXTENSION: &str = "expired";
 
 /// Sorts in the order of replay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

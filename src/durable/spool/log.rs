@@ -21,7 +21,9 @@ use std::time::{Duration, Instant};
 use rustix::fs::OFlags;
 use uuid::Uuid;
 
-use super::file::{FileName, SpoolFile, directory_id, inspect, is_at, list};
+use super::file::{
+    DAMAGED_EXTENSION, EXPIRED_EXTENSION, FileName, SpoolFile, directory_id, inspect, is_at, list,
+};
 use super::format::{HEADER_BYTES, IntactEntry, append_entry, header, intact_entries};
 use super::ledger::{SpoolLedger, entry_sizes};
 use super::prototype;
@@ -36,8 +38,6 @@ pub(super) const LOCK_TIMEOUT_MS: u64 = 1_000;
 
 /// Holds the identity of series 0.
 const IDENTITY_FILE: &str = "identity";
-pub(super) const DAMAGED_EXTENSION: &str = "damaged";
-const EXPIRED_EXTENSION: &str = "expired";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SpoolError {

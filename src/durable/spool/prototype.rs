@@ -15,9 +15,8 @@ use std::path::Path;
 
 use bytes::Buf;
 
-use super::file::{SPOOL_EXTENSION, list};
+use super::file::{DAMAGED_EXTENSION, SPOOL_EXTENSION, list};
 use super::format::{HEADER_BYTES, append_entry, body_at, header, parse_header};
-use super::log::DAMAGED_EXTENSION;
 use crate::types::SpoolEntry;
 
 /// The length and checksum that precede a body.

@@ -8,8 +8,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use schemars::JsonSchema;
-use serde::Serialize;
 use tokio_postgres::Row;
 
 use super::progress::GroupSelector;
@@ -28,22 +26,6 @@ const RANKED_MAX: usize = 1_000;
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(120);
-
-/// Present if the figures come from a sample, because the queue or the listing has many partitions.
-#[derive(Clone, Copy, Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Sampling {
-    /// Whole seconds since the sample was started.
-    pub(super) stats_age: u64,
-    /// Whether some partitions have yet to be counted, so that the figures are too low.
-    pub(super) partial: bool,
-}
-
-impl Sampling {
-    pub(super) fn of(sample: &QueueSample) -> Sampling {
-        Sampling { stats_age: sample.started.elapsed().as_secs(), partial: !sample.is_complete }
-    }
-}
 
 /// Returns a JSON object with the partition ids that `choose` takes from the sample of each large
 /// queue, by queue id. Statements that rank partitions examine only those.

@@ -2,9 +2,11 @@
 //! or in the background for large queues.
 
 pub mod api;
+mod gauges;
 pub mod large;
 pub(crate) mod progress;
 pub mod sampler;
+pub(crate) mod sampling;
 mod store;
 mod sums;
 mod tenant_sample;

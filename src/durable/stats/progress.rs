@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tokio_postgres::Row;
 
-use super::large::Sampling;
+use super::sampling::Sampling;
 use crate::query::totals::{Blocking, GroupTotals};
 use crate::query::{QueryContext, QueryResult};
 use crate::storage::Params;

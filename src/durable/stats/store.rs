@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tokio_postgres::Row;
 
-use super::large::Sampling;
+use super::sampling::Sampling;
 use crate::failures::ConsumerError;
 use crate::query::samples::QueueSample;
 use crate::query::totals::QueueTotals;

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
+use super::gauges::{Backlog, TroubledGroup};
 use super::progress::GroupState;
-use super::sampler::{Backlog, TroubledGroup};
 
 /// Bounds on a tenant's share of the troubled groups.
 const GROUPS_MIN: usize = 10;

@@ -4,12 +4,13 @@
 //! |---|---|
 //! | Caller's shard | `callers`, `stop_gate` |
 //! | Home shard | `service`, `pool`, `error_history`, `key_ranking`, `key_failures`, `oldest_calls`, `capacity`, `unserved` |
-//! | Worker's shard | `workers` |
+//! | Worker's shard | `workers`, `census_reporter` |
 //! | Several | `census`, `window` |
 
 pub(super) mod callers;
 mod capacity;
 pub(super) mod census;
+pub(super) mod census_reporter;
 mod error_history;
 mod key_failures;
 mod key_ranking;

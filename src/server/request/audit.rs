@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use crate::routing::router::Route;
+use crate::routing::route::Route;
 use queen_api::Request;
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{RequestId, TenantId};

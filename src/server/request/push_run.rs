@@ -5,7 +5,8 @@
 
 use super::handler::RequestHandler;
 use crate::core::{Response, Submission};
-use crate::routing::router::{Intent, Routed};
+use crate::routing::intent::Intent;
+use crate::routing::router::Routed;
 use queen_api::BodyBytes;
 use queen_ephemeral::types::{Command, JoinedPushes};
 use queen_http::Head;

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use serde_json::Value;
 
-use super::router::Intent;
+use super::intent::Intent;
 use super::router::tests::{RULES, Rules, request};
 use queen_api::ApiError;
 use queen_durable::types::Command;

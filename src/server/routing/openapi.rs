@@ -8,7 +8,7 @@ use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Value, json};
 
-use super::router::Route;
+use super::route::Route;
 use super::routes::ROUTES;
 use crate::monitoring::{BrokerState, LocalResponse};
 use queen_api::openapi::{Doc, Tag};

@@ -14,8 +14,9 @@ use uuid::Uuid;
 
 use crate::query::api::{AsString, NameFilter, OffsetQuery, Pagination, Param, parse_name};
 use crate::query::{self, Query, QueryContext, QueryResult};
-use crate::stats::large::{Sampling, ranked_partitions};
+use crate::stats::large::ranked_partitions;
 use crate::stats::progress::{GroupSelector, GroupState, GroupStats, Progress};
+use crate::stats::sampling::Sampling;
 use crate::types::QUEUE_MODE_GROUP;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;

@@ -10,7 +10,8 @@ use crate::query::api::{
 use crate::query::totals::QueueTotals;
 use crate::query::{self, Query, QueryContext, QueryError, QueryResult};
 use crate::queue::api::{OptionLayerView, OptionsView, unset_options};
-use crate::stats::large::{Sampling, ranked_partitions};
+use crate::stats::large::ranked_partitions;
+use crate::stats::sampling::Sampling;
 use crate::stats::store::{MessageCounts, PARTITIONS_MAX, QueueSelector, QueueStats, ROWS_MAX};
 use crate::storage::TenantUsage;
 use crate::types::ExpiredCounts;

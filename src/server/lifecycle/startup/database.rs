@@ -129,7 +129,7 @@ fn engine_configs(
     let spools = spool_config(config)
         .split(log_groups)
         .map_err(|error| Fatal::Configuration { errors: vec![error] })?;
-    let key_guard = Arc::new(key_guard(config));
+    let key_guard = Arc::new(key_guard(config, key_guard_dir(config)));
     let engine = |(log_group, spool): (usize, SpoolConfig)| {
         spool.report_state(&shared.status.engines[log_group]);
         let post = |path: &'static str| -> SendToLeader {
@@ -216,9 +216,14 @@ fn durable_settings(config: &Config, shared: &Shared, log_group: usize) -> Durab
     }
 }
 
-pub(super) fn data_dir(config: &Config) -> PathBuf {
+fn data_dir(config: &Config) -> PathBuf {
     let configured = config.durable.data_dir.clone();
     configured.unwrap_or_else(default_data_dir)
+}
+
+fn key_guard_dir(config: &Config) -> PathBuf {
+    // With a separate spool, the data directory may be shared, temporary or read-only.
+    config.durable.spool_dir.clone().unwrap_or_else(|| data_dir(config))
 }
 
 fn spool_config(config: &Config) -> SpoolConfig {

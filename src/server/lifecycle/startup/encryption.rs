@@ -1,10 +1,10 @@
 //! Translates the encryption keys of [`Config`] for the threads that use PostgreSQL.
 
+use std::path::PathBuf;
+
 use queen_config::{Config, OldKey};
 use queen_durable::engine::KeyGuard;
 use queen_durable::storage::cipher::{KeyFingerprint, PayloadCipher};
-
-use super::database::data_dir;
 
 pub(super) fn cipher(config: &Config) -> PayloadCipher {
     let key = config.durable.encryption_key.as_ref();
@@ -15,12 +15,10 @@ pub(super) fn cipher(config: &Config) -> PayloadCipher {
     }))
 }
 
-pub(super) fn key_guard(config: &Config) -> KeyGuard {
+pub(super) fn key_guard(config: &Config, dir: PathBuf) -> KeyGuard {
     let lost = config.durable.old_encryption_keys.iter().filter_map(|old| match old {
         OldKey::Available(_) => None,
         OldKey::Lost { fingerprint } => Some(KeyFingerprint(*fingerprint)),
     });
-    // With a separate spool, the data directory may be shared, temporary or read-only.
-    let dir = config.durable.spool_dir.clone().unwrap_or_else(|| data_dir(config));
     KeyGuard::new(&cipher(config), &Vec::from_iter(lost), dir)
 }

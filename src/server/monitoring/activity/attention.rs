@@ -1,95 +1,19 @@
 //! `GET /api/v1/activity/attention`: ranks and merges the problems that `rules` finds.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::attention_item::{Item, Kind, Rank};
 use super::{ActivityPart, ActivityRequest, Report, Snapshot, earliest, rules};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, Request};
 use queen_metrics::lock;
-use queen_types::QueueClass;
 
 const DEFAULT_PER_KIND: usize = 3;
 const PER_KIND_MAX: usize = 100;
-
-// The variants of both enums are declared worst first.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(rename_all = "snake_case")]
-#[schemars(rename = "AttentionKind")]
-pub(super) enum Kind {
-    Degraded,
-    UnreachableBroker,
-    Stopping,
-    Paused,
-    FullBudget,
-    LowDiskSpace,
-    NoWorkers,
-    FailingService,
-    ServiceTimeouts,
-    OverloadedService,
-    StuckGroup,
-    FailingGroup,
-    FullQueue,
-    RejectedPushes,
-    DroppedMessages,
-    LostMessages,
-    FullDedupCache,
-    Spooled,
-    UnpinnedThreads,
-    MissingSample,
-    LateTimers,
-    LaggingGroup,
-    DeadLetters,
-    NoConsumers,
-    CappedStatistics,
-    // Reported by a broker of a later release.
-    #[serde(other)]
-    Other,
-}
-
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Severity {
-    Critical,
-    Warning,
-}
-
-/// Orders problems, worst first. The last field is a size, such as the number of messages.
-pub(super) type Rank = (Severity, Kind, Reverse<u64>);
-
-#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "AttentionItem")]
-pub(super) struct Item {
-    pub(super) kind: Kind,
-    pub(super) severity: Severity,
-    pub(super) class: Option<QueueClass>,
-    pub(super) queue: Option<String>,
-    pub(super) group: Option<String>,
-    pub(super) cause: String,
-    pub(super) remedy: String,
-    /// On the last item of a kind, the number of further items that were left out. Otherwise 0.
-    pub(super) more: u64,
-}
-
-impl Item {
-    /// Creates an item that concerns no queue.
-    pub(super) fn new(kind: Kind, severity: Severity, cause: String, remedy: &str) -> Item {
-        let remedy = remedy.to_owned();
-        Item { kind, severity, class: None, queue: None, group: None, cause, remedy, more: 0 }
-    }
-
-    fn ranked(self) -> (Rank, Item) {
-        ((self.severity, self.kind, Reverse(0)), self)
-    }
-}
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]

@@ -5,6 +5,8 @@
 //! request merges the parts, even if there is only one.
 
 pub(crate) mod attention;
+mod attention_item;
+mod counts;
 mod drops;
 pub(crate) mod listing;
 mod paging;

@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Snapshot;
-use super::attention::{Item, Kind, Rank, Severity};
+use super::attention_item::{Item, Kind, Rank, Severity};
+use super::counts::{counted, with_commas};
 use super::drops::DropSeries;
 use super::queue::QueueActivity;
 use super::services::rules::ServiceProblem;
@@ -457,17 +458,6 @@ pub(super) fn statistics_capped() -> Item {
     let remedy = "`queen queue list` and `queen group list` show all of them. Delete unused ones, \
                   or start their consumers.";
     Item::new(Kind::CappedStatistics, Severity::Warning, cause.to_owned(), remedy)
-}
-
-pub(super) fn with_commas(number: u64) -> String {
-    match number {
-        ..1_000 => number.to_string(),
-        _ => format!("{},{:03}", with_commas(number / 1_000), number % 1_000),
-    }
-}
-
-pub(super) fn counted(count: u64, noun: &str) -> String {
-    format!("{} {noun}{}", with_commas(count), if count == 1 { "" } else { "s" })
 }
 
 fn pending(messages: u64) -> String {

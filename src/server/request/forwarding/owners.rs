@@ -17,7 +17,8 @@ use crate::monitoring::activity::ActivityRequest;
 use crate::monitoring::connections::ConnectionsRequest;
 use crate::request::handler::RequestHandler;
 use crate::request::respond::{Responder, UnsentDelivery};
-use crate::routing::router::{Intent, Route};
+use crate::routing::intent::Intent;
+use crate::routing::route::Route;
 use queen_api::{BodyBytes, Request};
 use queen_cluster::{
     Decoded, Host, OwnerError, OwnerHost, OwnerRequest, PeerRequest, RemoteDelivery, Target,

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::routing::router::{self, MethodSet, Route};
+use crate::routing::route::{MethodSet, Route};
+use crate::routing::router;
 use queen_api::{BodyBytes, Request};
 use queen_auth::{Access, Principal};
 use queen_types::{TenantId, TimerLimits};
@@ -93,7 +94,7 @@ mod tests {
         let claim = serde_json::json!({"durable": {"consume": ["{sub}.*"]}});
         let scope = queen_auth::Scope::parse(&claim, Some("alice")).ok().map(Arc::new);
         request.principal = Principal::new(Access::Write, Some("alice".into())).with_scope(scope);
-        let payload = encode(router::GET, &request);
+        let payload = encode(crate::routing::route::GET, &request);
         assert_eq!(format!("{:?}", decode(&payload).unwrap().1), format!("{request:?}"));
         assert_eq!(tenant(&payload), Some(request.tenant));
         assert!((0..payload.len()).all(|length| decode(&payload[..length]).is_none()));

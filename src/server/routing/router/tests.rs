@@ -1,7 +1,11 @@
 //! Tests of the route table, and of the order of the tenant, admission and validation checks.
 
 use super::*;
+use crate::routing::intent::Intent;
+use crate::routing::route::{DELETE, POST, PUT};
+use queen_ephemeral::types::Command;
 use queen_http::{FieldSlots, HeadScan, ParsedHead, parse_head};
+use queen_types::PauseTarget;
 
 pub(crate) struct Rules<'a> {
     pub(crate) tenancy: bool,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::ServiceTable;
 use super::rules::ServiceProblem;
-use crate::monitoring::activity::attention::{Kind, Severity};
+use crate::monitoring::activity::attention_item::{Kind, Severity};
 use queen_ephemeral::registry::QueueRegistry;
 use queen_messaging::types::{OTHER_SERVICES, ServiceLoad, ServiceReport};
 use queen_metrics::CallStats;

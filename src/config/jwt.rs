@@ -156,6 +156,8 @@ fn hash_bytes(algorithm: Algorithm) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::load::tests::{errors, load};
 
@@ -210,7 +212,7 @@ mod tests {
         let on = ("JWT_ENABLED", "on");
         let JwtConfig { tokens, keys } = jwt(&[on, ("JWT_SECRET", " a secret ")]).unwrap();
         assert_eq!(tokens.algorithm, Algorithm::HS256);
-        assert!(matches!(&keys, JwtKeys::Fixed(key) if key.expose() == " a secret "));
+        assert_matches!(&keys, JwtKeys::Fixed(key) if key.expose() == " a secret ");
         assert_eq!(tokens.clock_skew, Duration::from_secs(30));
         assert_eq!(tokens.role_claims, ["role", "roles"]);
         assert!(

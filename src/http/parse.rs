@@ -317,6 +317,8 @@ fn split_line(text: &[u8]) -> Result<(&[u8], &[u8]), Stop> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const HEAD: &[u8] = b"GET /a?b HTTP/1.1\r\nHost: a\r\nX-One: 1 \r\nx-one:\t2\r\n\r\nrest";
@@ -341,9 +343,9 @@ mod tests {
     fn scan_resets_after_complete_head() {
         let mut slots = FieldSlots::default();
         let mut scan = HeadScan::default();
-        assert!(matches!(parse_head(&HEAD[..20], &mut scan, &mut slots), ParsedHead::Partial));
+        assert_matches!(parse_head(&HEAD[..20], &mut scan, &mut slots), ParsedHead::Partial);
         assert_ne!(scan, HeadScan::default());
-        assert!(matches!(parse_head(HEAD, &mut scan, &mut slots), ParsedHead::Complete { .. }));
+        assert_matches!(parse_head(HEAD, &mut scan, &mut slots), ParsedHead::Complete { .. });
         assert_eq!(scan, HeadScan::default());
     }
 
@@ -388,10 +390,10 @@ mod tests {
         let mut passes = 0;
         for length in 1..bytes.len() {
             let before = scan.parsed;
-            assert!(matches!(
+            assert_matches!(
                 parse_head(&bytes[..length], &mut scan, &mut slots),
                 ParsedHead::Partial
-            ));
+            );
             passes += u32::from(scan.parsed != before);
         }
         assert!(passes <= usize::BITS, "{passes} passes over {} bytes", bytes.len());

@@ -104,6 +104,8 @@ fn decode(raw: &[u8], plus_is_space: bool) -> Result<String, ParseError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn pairs(query: &str) -> Result<Vec<(String, String)>, ParseError> {
@@ -116,7 +118,7 @@ mod tests {
     fn path_segment_is_decoded_once() {
         let decoded = |raw: &'static str| decode_path_segment(raw.as_bytes());
         assert_eq!(decoded("plain+text"), Ok("plain+text".into()));
-        assert!(matches!(decoded("plain"), Ok(Cow::Borrowed("plain"))));
+        assert_matches!(decoded("plain"), Ok(Cow::Borrowed("plain")));
         assert_eq!(decoded("a%2Fb%20c%252F"), Ok("a/b c%2F".into()));
         assert_eq!(decoded("%F0%9f%98%80"), Ok("\u{1f600}".into()));
         assert_eq!(decoded("%00"), Ok("\0".into()));
@@ -147,6 +149,6 @@ mod tests {
     #[test]
     fn plain_pairs_are_borrowed() {
         let pair = form_pairs(b"queue=inbox").next().unwrap().unwrap();
-        assert!(matches!(pair, (Cow::Borrowed("queue"), Cow::Borrowed("inbox"))));
+        assert_matches!(pair, (Cow::Borrowed("queue"), Cow::Borrowed("inbox")));
     }
 }

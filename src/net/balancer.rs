@@ -34,6 +34,7 @@ pub(super) struct Accepted {
     pub(super) socket_charge: SocketCharge,
 }
 
+#[derive(Debug)]
 pub(super) enum Assignment {
     Local(Accepted),
     /// The connection is in another core's inbox.
@@ -177,6 +178,7 @@ impl Balancer {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::os::fd::OwnedFd;
 
     use super::*;
@@ -199,11 +201,11 @@ mod tests {
     fn tie_stays_on_the_accepting_core() {
         let [_, second, third] = &balancers();
         for _ in 0..3 {
-            assert!(matches!(assign(second, 9), Assignment::Local(_)));
+            assert_matches!(assign(second, 9), Assignment::Local(_));
         }
         let _open = [assign(second, 9), assign(second, 9)];
         assert_eq!(loads(second), [0, 1, 1]);
-        assert!(matches!(third.receive(), Poll::Ready(Some(_))));
+        assert_matches!(third.receive(), Poll::Ready(Some(_)));
         assert_eq!(loads(second), [0, 1, 0]);
     }
 
@@ -211,9 +213,9 @@ mod tests {
     fn limit_includes_the_inboxes() {
         let [first, second] = &balancers();
         let _open = [assign(first, 2), assign(first, 2)];
-        assert!(matches!(assign(second, 2), Assignment::OverLimit(_)));
+        assert_matches!(assign(second, 2), Assignment::OverLimit(_));
         drop(second.receive());
-        assert!(matches!(assign(second, 2), Assignment::Local(_)));
+        assert_matches!(assign(second, 2), Assignment::Local(_));
     }
 
     #[test]
@@ -230,7 +232,7 @@ mod tests {
         second.close_inbox();
         let _after = [assign(first, 9), assign(first, 9)];
         assert_eq!(loads(first), [3, 1]);
-        assert!(matches!(second.receive(), Poll::Ready(Some(_))));
-        assert!(matches!(second.receive(), Poll::Ready(None)));
+        assert_matches!(second.receive(), Poll::Ready(Some(_)));
+        assert_matches!(second.receive(), Poll::Ready(None));
     }
 }

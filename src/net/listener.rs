@@ -295,6 +295,8 @@ fn set_options(socket: &TcpStream, buffer_bytes: Option<u32>) -> io::Result<()> 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -303,7 +305,7 @@ mod tests {
         let address = listeners[0].local_addr().unwrap();
         assert_eq!(listeners[1].local_addr().unwrap(), address);
         for err in [probe(address).unwrap_err(), bind(address, 16, 2).unwrap_err()] {
-            assert!(matches!(err, ListenError::InUse { .. }), "{err}");
+            assert_matches!(err, ListenError::InUse { .. }, "{err}");
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
+use std::mem::DropGuard;
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 
@@ -232,7 +233,11 @@ impl Stream {
             let read = std::pin::pin!(socket.cancelable_read(Vec::new(), canceller.handle()));
             // Declared after `read` so that it runs first: a dropped read cannot be cancelled.
             // Skipped once the runtime has ended, because monoio would panic.
-            scopeguard::defer! { if driver::is_uring() { canceller.cancel(); } }
+            let _cancel = DropGuard::new(canceller, |canceller| {
+                if driver::is_uring() {
+                    canceller.cancel();
+                }
+            });
             read.await.0.map(drop)
         };
         // Some kernels may end an empty read without input, and the caller would then block in `read`.

@@ -1,6 +1,7 @@
 //! Runs `loadtest/sweep.sh` and `bench/tails/run.sh` briefly, and checks that the other benchmarks
 //! bypass proxies. No speed is asserted.
 
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -40,7 +41,7 @@ fn sweep_reports_every_workload_and_bypasses_the_proxy() {
     command.env("PATH", tool_path()).envs(UNREACHABLE_PROXY);
     let (stdout, _) = run(command.args(["--rate", "100", "--chart"]).arg(&chart), 0);
     for name in ["one-service", "many-services", "pushes", "sessions", "fixed-rate"] {
-        assert!(matches!(rows(&stdout, name)[..], [row] if row.contains("/s ")), "{stdout}");
+        assert_matches!(rows(&stdout, name)[..], [row] if row.contains("/s "), "{stdout}");
     }
     let chart = fs::read_to_string(chart).expect("read chart");
     assert_eq!(chart.matches(">1 shard<").count(), 5, "{chart}");

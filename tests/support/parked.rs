@@ -1,5 +1,6 @@
 //! A handle to a long poll that is waiting in the broker.
 
+use std::assert_matches;
 use std::io;
 use std::time::Duration;
 
@@ -60,8 +61,9 @@ impl ParkedPop {
         self.client.set_read_timeout(Duration::from_millis(50));
         match self.client.try_read() {
             Ok(response) => panic!("unexpected response: {}", response.text()),
-            Err(err) => assert!(
-                matches!(err.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut),
+            Err(err) => assert_matches!(
+                err.kind(),
+                io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut,
                 "{err}"
             ),
         }

@@ -76,6 +76,8 @@ pub(super) fn row_bytes(row: &Row) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use queen_types::{BufferBudget, TenantId};
 
@@ -87,11 +89,11 @@ mod tests {
             large.reserve(RESULT_BYTES_MAX / 4).unwrap();
         }
         assert_eq!(budget.used_bytes(), RESULT_BYTES_MAX - MEDIUM_BUFFER_BYTES);
-        assert!(matches!(large.reserve(1), Err(QueryError::TooLarge)));
+        assert_matches!(large.reserve(1), Err(QueryError::TooLarge));
 
         let mut other = QueryMemory::new(budget.for_tenant(None));
         other.reserve(MEDIUM_BUFFER_BYTES).unwrap();
-        assert!(matches!(other.reserve(1), Err(QueryError::BudgetFull)));
+        assert_matches!(other.reserve(1), Err(QueryError::BudgetFull));
         drop(large);
         assert_eq!(budget.used_bytes(), 0);
     }
@@ -102,7 +104,7 @@ mod tests {
         let query = |tenant| QueryMemory::new(budget.for_tenant(TenantId::from_u128(tenant)));
         let mut large = query(1);
         large.reserve(RESULT_BYTES_MAX / 2).unwrap();
-        assert!(matches!(query(1).reserve(CHARGE_STEP_BYTES), Err(QueryError::BudgetFull)));
+        assert_matches!(query(1).reserve(CHARGE_STEP_BYTES), Err(QueryError::BudgetFull));
         query(2).reserve(CHARGE_STEP_BYTES).unwrap();
     }
 }

@@ -530,6 +530,7 @@ fn load_identity(dir: &Path) -> io::Result<Uuid> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
@@ -686,7 +687,7 @@ mod tests {
         let dir = TempDir::new();
         let mut spool = Spool::open(&dir, 400, LOCK_TIMEOUT).expect("open spool");
         append(&mut spool, 0..2);
-        assert!(matches!(try_append(&mut spool, 2..20), Err(SpoolError::Full { bytes_max: 400 })));
+        assert_matches!(try_append(&mut spool, 2..20), Err(SpoolError::Full { bytes_max: 400 }));
         assert_eq!(spool.pending(), 2);
         let identity = spool.identity();
         spool.set_position(1).expect("nothing to remove yet");

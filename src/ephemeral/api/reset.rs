@@ -38,6 +38,8 @@ pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Empty an ephemeral queue")
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::api::tests::bad_request_text;
 
@@ -45,7 +47,7 @@ mod tests {
     fn requires_queue() {
         let reset = |body| decode(&Request::for_test("", "", body)).map_err(bad_request_text);
         let command = reset(r#"{"queue":"q"}"#).unwrap();
-        assert!(matches!(command, Command::Reset(queue) if queue.as_str() == "q"));
+        assert_matches!(command, Command::Reset(queue) if queue.as_str() == "q");
         assert_eq!(reset("{}").unwrap_err(), "queue is required");
         assert_eq!(reset("").unwrap_err(), "a JSON body is required");
     }

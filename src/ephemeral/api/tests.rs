@@ -1,5 +1,6 @@
 //! Tests of the exact response format of each ephemeral route.
 
+use std::assert_matches;
 use std::borrow::Cow;
 use std::sync::Arc;
 
@@ -31,7 +32,7 @@ const OPTIONS: EffectiveOptions = EffectiveOptions {
 };
 
 pub(super) fn bad_request_text(err: RequestError) -> String {
-    assert!(matches!(err, RequestError::BadRequest { .. }), "{err:?}");
+    assert_matches!(err, RequestError::BadRequest { .. });
     err.to_string()
 }
 

@@ -138,13 +138,15 @@ impl EmbeddedError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
     fn detects_full_disk() {
         let path = Path::new("/data");
         let full = EmbeddedError::from_io("writing", path, io::ErrorKind::StorageFull.into());
-        assert!(matches!(full, EmbeddedError::DiskFull { .. }));
+        assert_matches!(full, EmbeddedError::DiskFull { .. });
         let text = full.to_string();
         assert!(text.contains("/data") && text.contains("free some space"), "{text}");
         let other = EmbeddedError::from_io("writing", path, io::ErrorKind::PermissionDenied.into());

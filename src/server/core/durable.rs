@@ -188,6 +188,8 @@ pub(crate) fn no_database(status: &Status) -> RequestError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use crossbeam_channel::Receiver;
     use queen_messaging::SharedMessaging;
 
@@ -305,16 +307,16 @@ mod tests {
         let frame = Frame::Reply(Box::new(ReplyFrame { request_id: request_id(1), reply }));
         fixture.core.receive(MonoTime::ZERO, 1, frame);
         let completion = fixture.core.next_completion().expect("a completion");
-        assert!(matches!(completion.response, Response::Ephemeral(Gone)));
+        assert_matches!(completion.response, Response::Ephemeral(Gone));
     }
 
     #[test]
     fn reply_carries_response_context() {
         let mut fixture = fixture(4);
-        assert!(matches!(fixture.submit(1, pop(None)), Submission::Pending));
-        assert!(matches!(fixture.sent(), (to, Command::Pop(_)) if to == request_id(1)));
-        assert!(matches!(fixture.submit(2, pop(None)), Submission::Pending));
-        assert!(matches!(fixture.submit(3, pop(Some(5))), Submission::Pending));
+        assert_matches!(fixture.submit(1, pop(None)), Submission::Pending);
+        assert_matches!(fixture.sent(), (to, Command::Pop(_)) if to == request_id(1));
+        assert_matches!(fixture.submit(2, pop(None)), Submission::Pending);
+        assert_matches!(fixture.submit(3, pop(Some(5))), Submission::Pending);
         assert_eq!(fixture.core.in_flight_count(), 3);
         let completion = fixture.reply(1, DurableReply::Acked(Vec::new())).unwrap();
         assert_eq!(
@@ -328,7 +330,7 @@ mod tests {
     fn empty_batches_skip_the_engine() {
         let mut fixture = fixture(1);
         for command in [Command::Push(Vec::new()), Command::Ack(Vec::new())] {
-            assert!(matches!(fixture.submit(1, command), Submission::Ready(_)));
+            assert_matches!(fixture.submit(1, command), Submission::Ready(_));
         }
         assert!(fixture.inbox.is_empty());
     }
@@ -336,13 +338,13 @@ mod tests {
     #[test]
     fn full_inbox_rejects_request() {
         let mut fixture = fixture(1);
-        assert!(matches!(fixture.submit(1, pop(None)), Submission::Pending));
+        assert_matches!(fixture.submit(1, pop(None)), Submission::Pending);
         let Submission::Ready(Response::Worker(WorkerReply::Rejected(err), _)) =
             fixture.submit(2, pop(None))
         else {
             panic!("the inbox should be full");
         };
-        assert!(matches!(err, RequestError::Overloaded { .. }));
+        assert_matches!(err, RequestError::Overloaded { .. });
         assert_eq!(fixture.core.in_flight_count(), 1);
         assert_eq!(fixture.core.engine().unwrap().fill(), 1.0);
     }
@@ -355,7 +357,7 @@ mod tests {
         fixture.core.cancel(MonoTime::ZERO, request_id(1));
         let (to, command) = fixture.sent();
         assert_eq!(to, RequestId::NONE);
-        assert!(matches!(command, Command::Cancel { request_id: gone } if gone == request_id(1)));
+        assert_matches!(command, Command::Cancel { request_id: gone } if gone == request_id(1));
         assert_eq!(fixture.core.in_flight_count(), 0);
         // Other pops are not cancelled; their lease is released when the reply arrives.
         fixture.submit(2, pop(None));
@@ -378,11 +380,11 @@ mod tests {
         fixture.core.tick(due);
         let again = due.after_ms(NOTIFY_RETRY_MS);
         assert_eq!(fixture.core.next_deadline(), Some(again));
-        assert!(matches!(fixture.sent(), (_, Command::Pop(_))));
+        assert_matches!(fixture.sent(), (_, Command::Pop(_)));
         fixture.core.tick(again);
         let (to, command) = fixture.sent();
         assert_eq!(to, RequestId::NONE);
-        assert!(matches!(command, Command::Release { lease_id: sent } if sent == lease_id));
+        assert_matches!(command, Command::Release { lease_id: sent } if sent == lease_id);
         assert_eq!(fixture.core.next_deadline(), None);
     }
 
@@ -392,7 +394,7 @@ mod tests {
         fixture.submit(1, pop(Some(5)));
         fixture.core.stop(MonoTime::ZERO);
         assert!(fixture.core.next_completion().is_none());
-        assert!(matches!(fixture.submit(2, pop(Some(5))), Submission::Pending));
+        assert_matches!(fixture.submit(2, pop(Some(5))), Submission::Pending);
         let sent = [(); 2].map(|()| fixture.sent().1);
         let [Command::Pop(_), Command::Pop(last)] = &sent else {
             panic!("{sent:?}");

@@ -1,5 +1,6 @@
 //! What end users can do to the attention list, the metrics and the command line.
 
+use std::assert_matches;
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -93,9 +94,9 @@ fn service_is_reported_only_if_it_fails_several_users() {
     let text = metrics(&broker);
     let series = |name| text.lines().filter(move |line| line.starts_with(name));
     let problems = Vec::from_iter(series("queen_service_problems"));
-    assert!(
-        matches!(problems[..], [first, second] if first.contains("absent") && second.contains("broken")),
-        "{problems:?}"
+    assert_matches!(
+        problems[..],
+        [first, second] if first.contains("absent") && second.contains("broken")
     );
     assert!(series("queen_topic_lost_total").all(|line| line.ends_with(" 0")));
     assert!(series("queen_queue_fill_ratio").all(|line| !line.ends_with(" 1.0")));

@@ -1,5 +1,6 @@
 //! Clients without a valid token cannot take connections or buffers from the others.
 
+use std::assert_matches;
 use std::io::Write;
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -113,7 +114,7 @@ fn unread_responses_for_unusable_tokens_use_no_response_budget() {
     let _unread = [expired(), end_user()].map(|token| {
         let mut client = broker.plain_client().with_header("authorization", &token);
         // The token is cached from now on.
-        assert!(matches!(client.get(QUEUES).status, 401 | 403));
+        assert_matches!(client.get(QUEUES).status, 401 | 403);
         never_read(client, "/dashboard/api.js", 400)
     });
     wait_until_stalled(&broker, 2 * 400);

@@ -1,5 +1,7 @@
 //! Calls that end without a reply, because of their caller, their worker or their deadline.
 
+use std::assert_matches;
+
 use super::*;
 use crate::support::session::{frame_header, raw_frame};
 
@@ -115,7 +117,7 @@ fn timeout_ends_waiting_and_running_calls(service: &Service<'_>) {
     for &id in &ids[1..] {
         // With so little time, the caller's shard may be the first to end the call.
         let failure = caller.outcome(id);
-        assert!(matches!(&*failure.name, "service_overloaded" | "timeout"), "{failure:?}");
+        assert_matches!(&*failure.name, "service_overloaded" | "timeout", "{failure:?}");
     }
     service.assert_serves(&mut caller, &mut worker);
     caller.assert_idle();

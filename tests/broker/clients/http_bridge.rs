@@ -1,5 +1,6 @@
 //! `queen reply --http`, in front of a server whose responses the tests write byte by byte.
 
+use std::assert_matches;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr};
 use std::process::Child;
@@ -53,7 +54,7 @@ impl Received {
     fn wait_until_closed(&self) {
         self.socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let result = uninterrupted(|| (&self.socket).read(&mut [0])).map_err(|error| error.kind());
-        assert!(matches!(result, Ok(0) | Err(ErrorKind::ConnectionReset)), "{result:?}");
+        assert_matches!(result, Ok(0) | Err(ErrorKind::ConnectionReset));
     }
 }
 

@@ -1,5 +1,6 @@
 //! A stopping broker passes on the responses of its peers, and invents none.
 
+use std::assert_matches;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
@@ -161,7 +162,7 @@ fn pops_wait_as_usual_while_a_call_keeps_the_broker_up() {
     wait_for_both();
     call.finish();
     assert!(pair.follower.wait_for_exit().success());
-    assert!(matches!(durable.read().status, 204 | 429));
+    assert_matches!(durable.read().status, 204 | 429);
     assert!(Message::all(&relayed.read()).is_empty());
 }
 

@@ -1,5 +1,7 @@
 //! Durable requests sent to a follower behave as if they were sent to the leader.
 
+use std::assert_matches;
+
 use super::*;
 use crate::support::broker::free_port;
 use crate::support::each_builder;
@@ -104,7 +106,7 @@ fn long_poll_ends_with_its_client_or_follower() {
 
     let mut waiting = pair.start_long_poll();
     pair.follower.terminate();
-    assert!(matches!(waiting.read().status, 204 | 429));
+    assert_matches!(waiting.read().status, 204 | 429);
     wait_for_long_polls(&pair.leader, 0);
 
     let pair = Pair { follower: pair.follower.restart(), ..pair };

@@ -1,5 +1,7 @@
 //! Brokers on a primary with a synchronous standby: no success depends on unreplicated data.
 
+use std::assert_matches;
+
 use queen_postgres::{ConnectSettings, DbError, ServerRules, Session};
 use serde_json::json;
 
@@ -94,10 +96,7 @@ fn no_session_is_opened_on_a_standby() {
     open(primary.url()).unwrap();
     let standby = primary.start_standby();
     let opened = open(standby.url());
-    assert!(
-        matches!(&opened, Err(DbError::Connection { reason }) if reason.contains("standby")),
-        "{opened:?}"
-    );
+    assert_matches!(&opened, Err(DbError::Connection { reason }) if reason.contains("standby"));
     standby.server().promote();
     open(standby.url()).unwrap();
 }

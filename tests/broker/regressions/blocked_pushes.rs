@@ -1,5 +1,6 @@
 //! Regressions in pushes that wait for a remote eviction, and in handling of full cross-core channels.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -144,10 +145,7 @@ fn broker_limit_is_exact_during_an_eviction() {
     assert!(pair.replies(0).is_empty(), "the push should block");
     pair.apply(0, push("other", &partition_of("other", 0), "3"));
     let rejected = pair.replies(0).pop();
-    assert!(
-        matches!(rejected, Some(Reply::Rejected(RequestError::Unavailable { .. }))),
-        "{rejected:?}"
-    );
+    assert_matches!(rejected, Some(Reply::Rejected(RequestError::Unavailable { .. })));
     pair.apply(0, push(QUEUE, &partition_of(QUEUE, 0), "4"));
     assert_eq!(pair.stored(), 0);
     pair.deliver();
@@ -205,7 +203,7 @@ fn stalled_eviction_answers_stored_pushes_and_rejects_further_ones() {
     pair.run_due(0, 200);
     assert_eq!(pair.stored(), 1);
     pair.apply(0, push());
-    assert!(matches!(pair.replies(0)[..], [Reply::Rejected(RequestError::Overloaded { .. })]));
+    assert_matches!(pair.replies(0)[..], [Reply::Rejected(RequestError::Overloaded { .. })]);
     pair.deliver();
     assert_eq!(pair.shards[1].statistics().dropped.bounds, 1);
     pair.apply(0, push());
@@ -233,15 +231,15 @@ fn full_channel_does_not_affect_unrelated_queues() {
     let remote = names.find(|name| home_of(name) == 1).expect("valid name");
     let remote_push = || push(&remote, DEFAULT_PARTITION, "1");
     for _ in 0..2 {
-        assert!(matches!(serve(remote_push()), Submission::Brief));
+        assert_matches!(serve(remote_push()), Submission::Brief);
     }
     let full = serve(remote_push()).ready();
-    assert!(matches!(full, Some(Response::Rejected(RequestError::Overloaded { .. }))), "{full:?}");
-    assert!(matches!(
+    assert_matches!(full, Some(Response::Rejected(RequestError::Overloaded { .. })));
+    assert_matches!(
         serve(push(&local, DEFAULT_PARTITION, "1")).ready(),
         Some(Response::Pushed(Pushed { count: 1, .. }))
-    ));
+    );
     let reset = serve(Command::Reset(QueueName::new(local.as_str()).expect("valid name")));
     let Some(Response::Admin(reset)) = reset.ready() else { panic!("the reset was not executed") };
-    assert!(matches!(reset.1, Reply::Reset { dropped: 1 }), "{reset:?}");
+    assert_matches!(reset.1, Reply::Reset { dropped: 1 }, "{reset:?}");
 }

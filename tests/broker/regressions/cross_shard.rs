@@ -1,5 +1,6 @@
 //! Regressions in queues whose partitions span several shards.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::thread;
@@ -165,13 +166,13 @@ fn rejected_push_does_not_reserve_capacity() {
         let payload = Bytes::from(vec![b'1'; 600]);
         while watched.strong_count() > 0 {
             let reply = push_and_reset(&mut large, "large", vec![payload.clone()]);
-            assert!(matches!(reply, Reply::Rejected(_)), "{reply:?}");
+            assert_matches!(reply, Reply::Rejected(_));
         }
     });
     let payload = Bytes::from(vec![b'1'; 100]);
     for _ in 0..300_000 {
         let reply = push_and_reset(&mut small, "small", vec![payload.clone()]);
-        assert!(matches!(reply, Reply::Pushed(Pushed { count: 1, .. })), "{reply:?}");
+        assert_matches!(reply, Reply::Pushed(Pushed { count: 1, .. }));
     }
     drop(running);
     other.join().expect("the other shard's thread");

@@ -3,6 +3,7 @@
 mod blocked_pushes;
 mod cross_shard;
 
+use std::assert_matches;
 use std::borrow::Cow;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -102,7 +103,7 @@ impl TestShard {
                 stored: false,
             })),
         );
-        assert!(matches!(reply, Some(Reply::Configured { .. })));
+        assert_matches!(reply, Some(Reply::Configured { .. }));
     }
 
     fn push(&mut self, ms: u64, partition: &str, count: usize) -> Option<Reply> {
@@ -142,7 +143,7 @@ fn push_that_races_with_a_move_is_rejected() {
         shard.registry.set_placement(placement);
         let reply = shard.push(1, "p", 1);
         let moved = queen_types::RequestError::OwnerMoved;
-        assert!(matches!(&reply, Some(Reply::Rejected(err)) if *err == moved), "{reply:?}");
+        assert_matches!(&reply, Some(Reply::Rejected(err)) if *err == moved);
         assert_eq!(shard.registry.broker().used(), 0);
         assert_eq!(shard.registry.queue_count(), usize::from(is_declared));
     }
@@ -205,7 +206,7 @@ fn delete_during_expiry_leaves_no_timer() {
     assert!(fixture.pop(1_600, waiting).is_none(), "the pop should park");
     // By now the lease has expired and a full step of messages is past its TTL.
     let deleted = fixture.apply(2_600, queen_ephemeral::types::Command::Delete(queue()));
-    assert!(matches!(deleted, Some(Reply::Deleted { deleted: true, .. })));
+    assert_matches!(deleted, Some(Reply::Deleted { deleted: true, .. }));
     fixture.run_due(1_000_000);
     fixture.shard.check();
     assert_eq!(fixture.shard.next_deadline(), None);
@@ -256,7 +257,7 @@ fn deleted_queue_leaves_no_timer() {
         assert_eq!(popped(fixture.pop(number, pop_of("g"))), 0);
         assert!(fixture.shard.next_deadline().is_some());
         let deleted = fixture.apply(number, queen_ephemeral::types::Command::Delete(queue()));
-        assert!(matches!(deleted, Some(Reply::Deleted { deleted: true, .. })));
+        assert_matches!(deleted, Some(Reply::Deleted { deleted: true, .. }));
         assert_eq!(fixture.shard.next_deadline(), None);
     }
 }
@@ -374,23 +375,20 @@ fn cursors_per_queue_are_limited() {
     let end_ms = partitions as u64;
     for ms in 0..end_ms {
         let reply = fixture.push(ms, &format!("p{ms}"), 1);
-        assert!(matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))), "{reply:?}");
+        assert_matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. })));
     }
     let reply = fixture.push(end_ms, "one too many", 1);
-    assert!(
-        matches!(reply, Some(Reply::Rejected(RequestError::QuotaExceeded { .. }))),
-        "{reply:?}"
-    );
+    assert_matches!(reply, Some(Reply::Rejected(RequestError::QuotaExceeded { .. })));
     let reply = fixture.push(end_ms, "p0", 1);
-    assert!(matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))), "{reply:?}");
+    assert_matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. })));
     fixture.apply(end_ms, queen_ephemeral::types::Command::Delete(queue()));
     let mut effects = Vec::new();
     for _ in 0..2 * partitions {
         fixture.shard.run_due(fixture.now, &mut effects);
     }
-    assert!(matches!(effects[..], [Effect::Reply { reply: Reply::Deleted { .. }, .. }]));
+    assert_matches!(effects[..], [Effect::Reply { reply: Reply::Deleted { .. }, .. }]);
     let reply = fixture.push(end_ms, "one too many", 1);
-    assert!(matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))), "{reply:?}");
+    assert_matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. })));
 }
 
 /// Writing a log line to a closed stderr crashed the process.
@@ -461,7 +459,7 @@ fn depth_reports_share_the_response_budget() {
     };
     let reports = [depth(), depth(), depth()];
     assert!(reports.iter().all(|reply| matches!(reply, Some(Reply::Depth(_)))));
-    assert!(matches!(depth(), Some(Reply::Rejected(RequestError::Overloaded { .. }))));
+    assert_matches!(depth(), Some(Reply::Rejected(RequestError::Overloaded { .. })));
     drop(reports);
     assert_eq!(budget.used_bytes(), 0);
 }

@@ -1,5 +1,6 @@
 //! Scopes on ephemeral queues, sessions and system routes, on one broker and through a second one.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -96,7 +97,7 @@ fn each_route_needs_its_action(broker: &Broker, name: &str) {
         assert_denied(&send(all_but(action, &format!("{name}x*"))), name);
         assert_eq!(observer.row(), before, "{target}");
         let response = send(json!({action: [name]}));
-        assert!(matches!(response.status, 200 | 201 | 504), "{target}: {}", response.text());
+        assert_matches!(response.status, 200 | 201 | 504, "{target}: {}", response.text());
     }
     observer.push(&[json!(0)]);
     let depth = format!("/api/v1/ephemeral/queues/{name}/depth");

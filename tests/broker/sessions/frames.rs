@@ -1,5 +1,7 @@
 //! The handshake, WebSocket framing, ids and invalid frames.
 
+use std::assert_matches;
+
 use tungstenite::Message;
 
 use super::*;
@@ -26,7 +28,7 @@ fn invalid_handshakes_get_an_http_error() {
     assert_eq!((response.status, response.header("sec-websocket-extensions")), (101, None));
     for (omitted, _) in &valid[1..4] {
         let response = send(omitted);
-        assert!(matches!(response.status, 400 | 426), "{omitted}: {response:?}");
+        assert_matches!(response.status, 400 | 426, "{omitted}: {response:?}");
         assert!(response.json()["code"].is_string());
     }
     let older = valid.iter().fold(broker.plain_client(), |client, &(name, value)| {

@@ -1,5 +1,7 @@
 //! Large and cold data: the work is counted, and a bystander is served meanwhile.
 
+use std::assert_matches;
+
 use super::failures::Lock;
 use super::*;
 use crate::admin::LockScope;
@@ -175,7 +177,7 @@ fn acks_and_duplicates_do_not_read_large_payloads() {
 fn excess_dead_letters_are_not_loaded() {
     let (mut engine, leased) = lease_large_messages(100);
     let result = engine.call(Command::Ack(leased.iter().map(reject).collect()));
-    assert!(matches!(result, Err(RequestError::DeadLettersTooLarge)));
+    assert_matches!(result, Err(RequestError::DeadLettersTooLarge));
     assert!(engine.store.bytes_read < 160 << 20, "{}", engine.store.bytes_read);
     assert!(engine.store.dead_letters.is_empty());
 }
@@ -218,7 +220,7 @@ fn repeated_required_lease_is_checked_once() {
     let work_before = engine.work;
     let reply = engine
         .call(Command::Transaction(Transaction { required_leases, ..Transaction::default() }));
-    assert!(matches!(reply, Ok(Reply::Transaction(outcome)) if outcome.result.is_ok()));
+    assert_matches!(reply, Ok(Reply::Transaction(outcome)) if outcome.result.is_ok());
     assert!(engine.work - work_before < 1_000, "{}", engine.work - work_before);
 }
 
@@ -239,7 +241,7 @@ fn scope_adds_no_work_for_invented_leases() {
         let scope = scope.map(std::sync::Arc::new);
         engine.scheduler.submit(EngineRequest { scope, ..request }, engine.now_us);
         engine.run();
-        assert!(matches!(engine.reply(1_000), Ok(Reply::Transaction(one)) if one.result.is_err()));
+        assert_matches!(engine.reply(1_000), Ok(Reply::Transaction(one)) if one.result.is_err());
         (engine.store.reads, engine.work)
     });
     assert!(scoped.0 == unscoped.0 && scoped.1 <= unscoped.1, "{scoped:?} {unscoped:?}");

@@ -1,5 +1,7 @@
 //! The rules of delivery hold whether or not the data is cached.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -205,10 +207,10 @@ fn transaction_is_atomic() {
                 other => panic!("{other:?}"),
             }
         };
-        assert!(matches!(run("x", &[&lease, "unknown"]), Err(RollbackReason::Lease { .. })));
-        assert!(matches!(run("1", &[]), Err(RollbackReason::Duplicate { index: 0, .. })));
+        assert_matches!(run("x", &[&lease, "unknown"]), Err(RollbackReason::Lease { .. }));
+        assert_matches!(run("1", &[]), Err(RollbackReason::Duplicate { index: 0, .. }));
         assert!(run("2", &[&lease]).is_ok(), "the ack makes space for the push");
-        assert!(matches!(run("y", &[]), Err(RollbackReason::Ack { index: 1, .. })));
+        assert_matches!(run("y", &[]), Err(RollbackReason::Ack { index: 1, .. }));
         assert_eq!(engine.pop(pop("q")), ["2"]);
     });
 }
@@ -217,9 +219,9 @@ fn transaction_is_atomic() {
 fn max_size_distinguishes_full_from_oversized() {
     warm_and_cold(|engine| {
         engine.configure(|options| options.max_size = Set(2));
-        assert!(matches!(engine.call(push("1 2 3")), Err(RequestError::PushTooLarge { .. })));
+        assert_matches!(engine.call(push("1 2 3")), Err(RequestError::PushTooLarge { .. }));
         engine.push("a/1 b/2 b/2");
-        assert!(matches!(engine.call(push("3")), Err(RequestError::QueueFull { .. })));
+        assert_matches!(engine.call(push("3")), Err(RequestError::QueueFull { .. }));
         engine.pop(auto_ack(pop("q/a")));
         assert_eq!(engine.push("b/2 3"), [duplicate(0), queued(0)]);
     });

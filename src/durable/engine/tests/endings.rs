@@ -1,6 +1,7 @@
 //! For each group, every message ends in exactly one recorded way, whatever mix of acks, skips,
 //! retries, seeks, purges, TTLs, overflow and replays it meets.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,7 +36,7 @@ impl Harness {
         let (queue, group) = ("q".into(), group.into());
         let request = Unblock { queue, group, partition_id, offset, lease_id, remedy };
         let reply = self.call(Command::Unblock(Box::new(request)));
-        assert!(matches!(reply, Ok(Reply::Unblocked(UnblockOutcome::Applied { .. }))), "{reply:?}");
+        assert_matches!(reply, Ok(Reply::Unblocked(UnblockOutcome::Applied { .. })));
     }
 }
 
@@ -142,8 +143,9 @@ impl World {
     #[track_caller]
     fn end(&mut self, group: usize, offset: i64, ending: Ending) {
         let earlier = self.endings.insert((group, offset), ending);
-        assert!(
-            matches!(earlier, None | Some(Ending::Rewound)),
+        assert_matches!(
+            earlier,
+            None | Some(Ending::Rewound),
             "message {offset} of group {group} ended as {earlier:?} and as {ending:?}"
         );
     }

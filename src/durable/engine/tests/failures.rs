@@ -1,5 +1,7 @@
 //! Failed commits, unreadable data, and admin writes that overlap other requests.
 
+use std::assert_matches;
+
 use super::*;
 use crate::admin::{AdminContext, AdminOp, LockScope, Target};
 use crate::cache::Load;
@@ -78,10 +80,10 @@ fn unreadable_messages_are_reported_and_not_claimed() {
 
             let long_poll = Pop { auto_ack: true, wait_ms: Some(1_000), ..pop("q") };
             assert_eq!(engine.pop(long_poll.clone()), ["plain"]);
-            assert!(matches!(
+            assert_matches!(
                 engine.call(Command::Pop(long_poll)),
                 Err(RequestError::UnreadablePayload { .. })
-            ));
+            );
             (engine.store.segments, engine.settings) = intact;
             engine.restart();
             assert_eq!(engine.pop(pop("q")), ["secret"]);

@@ -1,5 +1,7 @@
 //! A worker that acts in time keeps its lease.
 
+use std::assert_matches;
+
 use super::*;
 
 const IMPLICIT_LEASE_MS: i64 = 60_000;
@@ -54,11 +56,13 @@ fn time_in_the_engine_does_not_count_against_a_lease() {
         let extend =
             engine.submit(Command::Extend(Extend { lease_id, seconds: 60, ..Extend::default() }));
         engine.advance(5_000);
-        assert!(
-            matches!(engine.reply(ack), Ok(Reply::Acked(outcomes)) if outcomes[0].error.is_none())
+        assert_matches!(
+            engine.reply(ack),
+            Ok(Reply::Acked(outcomes)) if outcomes[0].error.is_none()
         );
-        assert!(
-            matches!(engine.reply(extend), Ok(Reply::Extended(Extended { partitions, .. })) if partitions.len() == 1)
+        assert_matches!(
+            engine.reply(extend),
+            Ok(Reply::Extended(Extended { partitions, .. })) if partitions.len() == 1
         );
         assert_eq!(engine.pop(pop("q")), NOTHING);
     });

@@ -1,5 +1,6 @@
 //! Timers and key expiry: races with the scans, failures, and the cost of rows that are not due.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use super::failures::{lock_queue, statement_error};
@@ -291,5 +292,5 @@ fn release_does_not_overtake_a_guarded_write() {
     let write =
         engine.submit(Command::Kv { ops: vec![guard, put("uncached", 1)], is_single: false });
     engine.start(lock(LockAction::Release { slot: 0, token }));
-    assert!(matches!(engine.reply(write), Ok(Reply::Kv(Ok(_)))));
+    assert_matches!(engine.reply(write), Ok(Reply::Kv(Ok(_))));
 }

@@ -1,5 +1,7 @@
 //! A tenant that sends large or many requests leaves room for the others.
 
+use std::assert_matches;
+
 use super::failures::Lock;
 use super::*;
 use crate::admin::LockScope;
@@ -126,14 +128,15 @@ fn foreign_leases_take_one_read_and_stay_valid() {
     let Ok(Reply::Transaction(outcome)) = engine.call(Command::Transaction(transaction)) else {
         panic!("the transaction was rejected")
     };
-    assert!(matches!(outcome.result, Err(RollbackReason::Lease { .. })));
+    assert_matches!(outcome.result, Err(RollbackReason::Lease { .. }));
     assert_eq!(engine.store.reads, 1);
 
     engine.tenant = OTHER;
     let extend = Extend { lease_id: lease_id.to_string().into(), seconds: 1, ..Extend::default() };
     let reply = engine.call(Command::Extend(extend));
-    assert!(
-        matches!(reply, Ok(Reply::Extended(Extended { partitions, .. })) if partitions.len() == 1)
+    assert_matches!(
+        reply,
+        Ok(Reply::Extended(Extended { partitions, .. })) if partitions.len() == 1
     );
 }
 

@@ -12,6 +12,7 @@
 //! end of a subscription or watch. A member event is `[type, member or members]`. URLs are tried in
 //! order, unless the option `shuffleUrls` is set.
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::future::pending;
 use std::io::{self, BufRead, BufReader, Write};
@@ -429,7 +430,7 @@ impl RustDriver {
             // Blocks the event loop.
             "busy" => sleep(Duration::from_millis(data.as_u64().unwrap())),
             "token" => client.set_token(data.as_str().unwrap())?,
-            op => assert!(matches!(op, "cancel" | "closeClient"), "{op}"),
+            op => assert_matches!(op, "cancel" | "closeClient"),
         }
         Ok(Value::Null)
     }

@@ -1,5 +1,6 @@
 //! The defaults of the Rust library. The scripts in `tests/clients/rpc` test those of the others.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -33,7 +34,7 @@ async fn run_worker(queue: &str) {
     let url = env::var("QUEEN_URL").unwrap();
     let explicit = Client::new(&[url], Options::default()).unwrap();
     let error = explicit.request::<()>(queue, (), DEADLINE).await.unwrap_err();
-    assert!(matches!(error, Error::Rejected { status: 401, .. }), "{error}");
+    assert_matches!(error, Error::Rejected { status: 401, .. }, "{error}");
 
     let client = Client::from_env(Options::default()).unwrap();
     let caller = client.clone();

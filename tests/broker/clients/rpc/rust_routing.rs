@@ -1,5 +1,6 @@
 //! Routing keys, wait limits and the wildcard warning of the Rust library.
 
+use std::assert_matches;
 use std::fs::{self, File};
 use std::time::Duration;
 
@@ -190,7 +191,7 @@ async fn wait_limit_ends_only_a_call_that_has_not_started() {
     let silent = FakeBroker::start();
     let client = client_of(silent.url.clone());
     let outcome = timeout(DEADLINE, client.request::<u32>("q", 3, options())).await;
-    assert!(matches!(outcome, Ok(Err(Error::Unavailable(_)))), "{outcome:?}");
+    assert_matches!(outcome, Ok(Err(Error::Unavailable(_))));
 }
 
 #[tokio::test]

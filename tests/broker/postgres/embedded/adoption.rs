@@ -1,5 +1,6 @@
 //! Embedded PostgreSQL is adopted or restarted after the broker, the server or both are killed.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
@@ -201,7 +202,7 @@ fn empty_pid_file_of_a_running_server_is_kept() {
     let remaining = fs::read(&file).ok();
     fs::write(&file, original).expect("access file");
     signal(pid, Signal::CONT);
-    assert!(matches!(started, Err(EmbeddedError::StartFailed { .. })), "{started:?}");
+    assert_matches!(started, Err(EmbeddedError::StartFailed { .. }));
     assert_eq!(remaining, Some(Vec::new()));
     assert!(is_alive(pid));
 }
@@ -218,7 +219,7 @@ fn hung_server_is_reported_as_stalled() {
     let pid = cluster.pid().expect("process is running");
     signal(pid, Signal::STOP);
     let err = try_start(&mut cluster);
-    assert!(matches!(err, Err(EmbeddedError::Stalled { .. })), "{err:?}");
+    assert_matches!(err, Err(EmbeddedError::Stalled { .. }));
     assert!(cluster.is_running());
     signal(pid, Signal::CONT);
     assert_eq!(start(&mut cluster), Started::Adopted);

@@ -1,5 +1,6 @@
 //! Creating and restarting an embedded cluster, including interrupted `initdb` runs.
 
+use std::assert_matches;
 use std::fs;
 use std::ops::ControlFlow;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -123,7 +124,7 @@ fn initdb_can_be_cancelled() {
         }
         _ => ControlFlow::Continue(()),
     });
-    assert!(matches!(err, Err(EmbeddedError::Cancelled)), "{err:?}");
+    assert_matches!(err, Err(EmbeddedError::Cancelled));
     // The next step is "post-bootstrap initialization".
     assert_eq!(bootstrap_reports, 1);
     assert_eq!(data_dir.unfinished(), Vec::<std::path::PathBuf>::new());
@@ -139,7 +140,7 @@ fn cancelled_start_can_be_resumed() {
         Progress::Waiting => ControlFlow::Break(()),
         _ => ControlFlow::Continue(()),
     });
-    assert!(matches!(err, Err(EmbeddedError::Cancelled)), "{err:?}");
+    assert_matches!(err, Err(EmbeddedError::Cancelled));
     assert_eq!(start(&mut cluster), Started::Adopted);
     assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
     assert!(try_start(&mut cluster).is_ok());

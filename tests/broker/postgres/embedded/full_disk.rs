@@ -1,5 +1,6 @@
 //! Embedded PostgreSQL on a full disk, using a small tmpfs.
 
+use std::assert_matches;
 use std::fs;
 use std::path::PathBuf;
 
@@ -13,7 +14,7 @@ fn reports_full_disk_and_recovers() {
     data_dir.mount("24m");
     let mut cluster = data_dir.open();
     let err = try_start(&mut cluster).expect_err("disk should be full");
-    assert!(matches!(err, EmbeddedError::DiskFull { .. }), "{err:?}");
+    assert_matches!(err, EmbeddedError::DiskFull { .. });
     assert!(err.to_string().contains("free some space"), "{err}");
     assert_eq!(data_dir.unfinished(), Vec::<PathBuf>::new());
 
@@ -26,7 +27,7 @@ fn reports_full_disk_and_recovers() {
     assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
     let filler = data_dir.fill();
     let err = try_start(&mut cluster).expect_err("disk should be full");
-    assert!(matches!(err, EmbeddedError::DiskFull { .. }), "{err:?}");
+    assert_matches!(err, EmbeddedError::DiskFull { .. });
 
     fs::remove_file(&filler).expect("remove filler file");
     assert_eq!(start(&mut cluster), Started::Started);

@@ -1,5 +1,6 @@
 //! Embedded PostgreSQL stops within the timeout, regardless of its state.
 
+use std::assert_matches;
 use std::fs;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
@@ -43,7 +44,7 @@ fn stop_escalates_for_hung_backend() {
     let started_at = Instant::now();
     let stopped = cluster.stop(timeout);
     assert!(started_at.elapsed() < timeout + MARGIN, "{:?}", started_at.elapsed());
-    assert!(matches!(stopped, Stopped::Immediate | Stopped::Killed), "{stopped:?}");
+    assert_matches!(stopped, Stopped::Immediate | Stopped::Killed);
     wait_for_process_exit(session);
     assert_eq!(start(&mut cluster), Started::Started);
     assert_eq!(rows(&cluster), 1);

@@ -1,5 +1,6 @@
 //! Embedded PostgreSQL startup errors name the problem and the remedy.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::PathBuf;
@@ -24,7 +25,7 @@ fn non_cluster_directory_is_rejected_untouched() {
         chown(data_dir.cluster(), Some(65_534), None).expect("chown");
     }
     let err = open_error(data_dir.config());
-    assert!(matches!(err, EmbeddedError::NotACluster { .. }), "{err:?}");
+    assert_matches!(err, EmbeddedError::NotACluster { .. });
     assert!(err.to_string().contains("move it"));
     assert!(data_dir.cluster().join("precious").exists());
 }
@@ -34,7 +35,7 @@ fn version_mismatch_is_rejected() {
     let data_dir = DataDir::with_cluster();
     fs::write(data_dir.cluster().join("PG_VERSION"), "9.6\n").expect("version");
     let err = open_error(data_dir.config());
-    assert!(matches!(err, EmbeddedError::VersionMismatch { .. }), "{err:?}");
+    assert_matches!(err, EmbeddedError::VersionMismatch { .. });
     let text = err.to_string();
     assert!(text.contains("PostgreSQL 9.6") && text.contains("QUEEN_PG_BIN"), "{text}");
 }
@@ -47,7 +48,7 @@ fn start_failure_includes_server_log() {
     fs::write(&conf, format!("{text}\nno_such_setting = 1\n")).expect("access postgresql.conf");
     let mut cluster = data_dir.open();
     let err = try_start(&mut cluster).expect_err("start should fail");
-    assert!(matches!(err, EmbeddedError::StartFailed { .. }), "{err:?}");
+    assert_matches!(err, EmbeddedError::StartFailed { .. });
     let message = err.to_string();
     assert!(message.contains("no_such_setting") && message.contains("postgres.log"), "{message}");
     assert_eq!(cluster.address(), None);
@@ -74,7 +75,7 @@ fn symlinked_log_is_rejected() {
     symlink(&target, data_dir.data().join("postgres.log")).expect("create symlink");
     let mut cluster = data_dir.open();
     let err = try_start(&mut cluster).expect_err("symlink should be rejected");
-    assert!(matches!(err, EmbeddedError::Io { .. }), "{err:?}");
+    assert_matches!(err, EmbeddedError::Io { .. });
     assert_eq!(fs::read_to_string(&target).expect("access file"), "");
 }
 
@@ -83,7 +84,7 @@ fn uncreatable_data_dir_is_reported() {
     let data_dir = DataDir::empty();
     fs::write(data_dir.data(), "a file").expect("access file");
     let err = open_error(EmbeddedConfig::new(data_dir.data().join("deeper"), installations()));
-    assert!(matches!(err, EmbeddedError::Io { .. }), "{err:?}");
+    assert_matches!(err, EmbeddedError::Io { .. });
     assert!(err.to_string().contains("QUEEN_DATA_DIR"), "{err}");
 }
 
@@ -121,7 +122,7 @@ fn root_owned_cluster_is_rejected() {
     let data_dir = DataDir::with_cluster();
     chown(data_dir.cluster(), Some(0), Some(0)).expect("chown");
     let err = open_error(data_dir.config());
-    assert!(matches!(err, EmbeddedError::WrongOwner { .. }), "{err:?}");
+    assert_matches!(err, EmbeddedError::WrongOwner { .. });
     assert!(err.to_string().contains("chown -R"), "{err}");
 }
 

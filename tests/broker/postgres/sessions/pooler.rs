@@ -1,5 +1,6 @@
 //! Connections through PgBouncer.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
@@ -69,9 +70,9 @@ fn transaction_pooling_is_rejected_and_no_setting_leaks() {
         )
     };
     let rejected = open("shared");
-    assert!(
-        matches!(&rejected, Err(DbError::Incompatible { reason }) if reason.contains("PgBouncer")),
-        "{rejected:?}"
+    assert_matches!(
+        &rejected,
+        Err(DbError::Incompatible { reason }) if reason.contains("PgBouncer")
     );
     let mut other = postgres::Client::connect(&address("shared"), postgres::NoTls).unwrap();
     // PgBouncer itself sets these two for each client.

@@ -1,5 +1,6 @@
 //! Catalog writes: batching, escaping and error handling.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use queen_catalog::CatalogStore;
@@ -177,9 +178,9 @@ fn invalid_row_fails_only_its_batch() {
     let batch = [declare("good", "{}"), declare(&"x".repeat(513), "{}")];
     let stored = session.store(&batch, TIMEOUT);
     let err = stored.expect_err("the name is too long");
-    assert!(matches!(err, DbError::Statement { retryable: false, .. }), "{err:?}");
+    assert_matches!(err, DbError::Statement { retryable: false, .. });
     let stored = session.store(&[declare("\0", "{}")], TIMEOUT);
-    assert!(matches!(stored, Err(DbError::Statement { retryable: false, .. })), "{stored:?}");
+    assert_matches!(stored, Err(DbError::Statement { retryable: false, .. }));
     assert_eq!(declared(&mut session), []);
     session.store(&[declare("good", "{}")], TIMEOUT).expect("stored");
 }

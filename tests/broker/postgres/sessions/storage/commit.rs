@@ -1,5 +1,6 @@
 //! A batch is stored completely or not at all.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use super::*;
@@ -95,10 +96,10 @@ fn one_rejected_row_rolls_back_the_batch() {
     let (mut fixture, _) = Fixture::with_partitions(0);
     let mut writes = every_kind_of_row();
     writes.segments.push(segment(11, 5, 1));
-    assert!(matches!(
+    assert_matches!(
         fixture.storage.commit(&writes),
         Err(DbError::Statement { retryable: false, .. })
-    ));
+    );
     assert_eq!(fixture.counts(), "1 0 0 0 0");
     fixture.commit(&every_kind_of_row());
 }

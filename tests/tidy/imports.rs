@@ -36,7 +36,8 @@ const SERVER_LAYERS: &[&str] = &[
 /// The layers of `ephemeral`, likewise.
 const EPHEMERAL_LAYERS: &[&str] = &["shard", "api registry routing", "types"];
 
-/// The layers of a shard, likewise. `store` lies below `event`, so it cannot reply.
+/// The layers of a shard, likewise. `store` lies below `event`, so it cannot reply. The commands
+/// lie above `Shard` because they import it, to define its methods.
 const SHARD_LAYERS: &[&str] = &[
     "admin due invariants pop push reclaim",
     "Shard",

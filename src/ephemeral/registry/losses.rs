@@ -15,7 +15,7 @@ const NEW_GAP: u8 = 2;
 pub(crate) struct Losses {
     skipped: AtomicU64,
     gap: AtomicU8,
-    /// A cursor has become dormant, and publishes its losses only when it wakes.
+    /// A cursor has become dormant, and reports its losses only when it wakes.
     is_incomplete: AtomicBool,
 }
 

@@ -92,7 +92,7 @@ impl SharedQueue {
         group.touch(now, hold);
         if hold == Hold::All {
             group.losses.set_gap();
-            // Any shard may have messages. The change was published before this reads the mask, and
+            // Any shard may have messages. The change was reported before this reads the mask, and
             // a joining shard sets its bit before it reads the groups, so one observes the other.
             group.set_all_ready(self.shards.load(Ordering::SeqCst));
         }
@@ -160,7 +160,7 @@ impl SharedQueue {
         deleted
     }
 
-    /// Charges and publishes a change of a listed group, and returns the change in its cursors.
+    /// Charges and reports a change of a listed group, and returns the change in its cursors.
     /// The caller must hold the lock.
     fn change_group(&self, group: &SharedGroup, change: impl FnOnce(&SharedGroup)) -> i64 {
         let (scope, cursors) = (group.scope(), group.cursors(self.partitions()));

@@ -5,8 +5,8 @@
 //! deletions, new options and new groups. That can complete parked pops, so these functions need the
 //! [`Event`](super::event::Event) as well as the [`Store`](super::store::Store).
 //!
-//! The modules call each other in one cycle. A lookup that finds its queue deleted parks the waiting pops
-//! again, which looks up the new queue of that name.
+//! `queues` and `sync` call each other, because a lookup that finds its queue deleted parks the waiting
+//! pops again, which looks up the new queue of that name.
 
 mod groups;
 mod queues;

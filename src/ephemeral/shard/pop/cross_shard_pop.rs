@@ -1,6 +1,6 @@
 //! Continues a wildcard pop that another shard has started; see `delivery::cross_shard`.
 //!
-//! `Shard::on_message` passes these pops here, and the notifications that wake one.
+//! `Shard::on_message` passes these pops here, and the `Ready` messages that wake a parked one.
 
 use crate::shard::delivery::cross_shard::next_shard_in;
 use crate::shard::event::Event;

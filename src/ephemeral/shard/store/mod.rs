@@ -1,7 +1,8 @@
 //! The state of a shard, and its accounting.
 //!
 //! Nothing here sees an `Event`, so nothing here can reply or send a message. An operation that makes
-//! messages available returns the groups to wake, or leaves a deadline or a notification behind.
+//! messages available returns the groups to wake, schedules a deadline, or records a notification
+//! that `delivery` sends at the end of the event.
 //!
 //! | Concern | Modules |
 //! |---|---|

@@ -1,7 +1,7 @@
 //! Gives a gap to the groups of the queues that have moved to this broker.
 //!
-//! A former owner may accept pushes after the consumers have left. Only the layer above can tell when
-//! that has ended, and then calls [`Shard::set_gaps`]. `Shard::run_due` scans the queues in steps:
+//! A former owner may accept pushes after the consumers have left. Only the cluster can tell when
+//! that has ended, and the core then calls `Shard::set_gaps`. `Shard::run_due` scans the queues in steps:
 //! first the hibernated ones, which stay so, and then the others. A queue that is restored meanwhile
 //! is thus still visited, and one that hibernates gets its gaps at that time.
 

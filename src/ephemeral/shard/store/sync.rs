@@ -2,7 +2,7 @@
 //!
 //! A reset, a gap, a new TTL, or a new or deleted group takes effect at once, by incrementing
 //! `LocalQueue::version`. [`Store::sync_ring`] applies it to a ring before that ring is next used,
-//! and a sweep visits the remaining ones.
+//! and a sweep visits the remaining ones. A small queue is updated at once, without a sweep.
 
 use super::Store;
 use crate::shard::keys::{QueueId, RingId};

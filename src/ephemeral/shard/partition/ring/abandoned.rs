@@ -1,6 +1,6 @@
 //! Drops the messages of a ring (partition) that only abandoned cursors keep.
 //!
-//! The shard's `cleanup::abandoned` marks those cursors, and calls these methods. A cursor *skips* a
+//! `store::cursors` marks those cursors, and `reclaim::abandoned` calls these methods.
 //! message as if it were evicted, so the cursor stays and the loss is counted.
 
 use super::{Changes, Progress, Ring, SlotState};

@@ -128,7 +128,7 @@ fn departed_visitors_add_no_work_to_pushes_evictions_and_expiry() {
             let before = skipped();
             assert!(test.push());
             test.call(Command::Pop(pop("live")));
-            // A cursor that wakes publishes its skips.
+            // A cursor that wakes reports its skips.
             let was_visited = skipped() > before || test.ring().cursors.awake_count() > 1;
             visits += u32::from(second > IDLE_MS / 1_000 && was_visited);
         }

@@ -15,14 +15,14 @@ use slab::Slab;
 use super::balancer::SocketCharge;
 use super::connection;
 use super::deadline::{ConnectionKey, Deadlines, TimeoutKind};
-use super::handle::{ConnectionHandle, WaitReason};
+use super::handle::{ConnectionHandle, Hangup, WaitReason};
 use super::input::BufferPool;
 use super::limit::{ConnectionLimit, Evict, LimitEntry};
 use super::shared_limit::Counted;
 use super::websocket::WebSocket;
 use super::{AdmissionPolicy, ConnectionBudget, HttpService, Settings};
 use queen_http::{FieldSlots, Head, ResponseStyle};
-use queen_runtime::{self as runtime, HangupWatcher, Notify, Stream, TurnQueue};
+use queen_runtime::{self as runtime, HangupWatcher, Notify, PeerState, Stream, TurnQueue};
 use queen_types::limits;
 use queen_types::{BufferBudgets, BufferCharge, MonoTime, RequestId, RequestTag, TenantId};
 
@@ -218,6 +218,16 @@ impl<S: HttpService> Connections<S> {
             return false;
         };
         self.respond_on(&handle, request_id, body, write)
+    }
+
+    /// Whether the client of a request is known to have closed at least its sending side.
+    pub fn has_hung_up(&self, request_id: RequestId) -> bool {
+        // The connection reads nothing while a large body is decoded, so only the socket can tell.
+        let is_large = || self.core.body_charges.borrow().contains_key(&request_id);
+        self.handle_for(request_id).is_none_or(|handle| {
+            handle.hangup.get() == Hangup::Received
+                || (is_large() && handle.stream.peer_state() != PeerState::Open)
+        })
     }
 
     /// Returns a request's share of the request budget before its response, once its body is not needed.

@@ -10,29 +10,55 @@ use super::ack::AckBody;
 use super::push::PushBody;
 use super::{pop, schema};
 use crate::types::Popped;
-use queen_api::JsonResponse;
 use queen_api::openapi::{Doc, Tag};
+use queen_api::{JsonResponse, query_values};
+use queen_types::limits::UNBUDGETED_BYTES;
 
 /// The JSON object that a successful push or ack has returned.
 #[derive(Debug)]
-pub struct FirstResult(pub Bytes);
+pub struct FirstResult(Bytes);
 
 impl FirstResult {
+    pub fn new(body: Bytes) -> FirstResult {
+        let result = FirstResult(body);
+        // A slice of a peer link's buffer would keep all of that for as long as the pop waits.
+        if result.is_small() { FirstResult(Bytes::copy_from_slice(&result.0)) } else { result }
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether the pop may wait. No budget counts the result meanwhile.
+    pub fn is_small(&self) -> bool {
+        self.bytes() <= UNBUDGETED_BYTES
+    }
+
     /// Appends the object up to the next member.
     pub fn put_start(&self, out: &mut BytesMut) {
         out.put_slice(&self.0[..self.0.len() - 1]);
         out.put_u8(b',');
     }
 
-    /// Returns the response for a pop that has failed with this body.
-    pub fn with_pop_error(&self, error: &[u8]) -> JsonResponse {
+    /// Returns the response for a pop that was given up, or has failed with the body `error`.
+    pub fn without_messages(&self, error: Option<&[u8]>) -> JsonResponse {
         let mut body = BytesMut::new();
         self.put_start(&mut body);
-        for part in [br#""messages":[],"popError":"#, error, b"}"] {
-            body.put_slice(part);
+        body.put_slice(br#""messages":[]"#);
+        if let Some(error) = error {
+            body.put_slice(br#","popError":"#);
+            body.put_slice(error);
         }
+        body.put_u8(b'}');
         JsonResponse { status: 200, body: body.freeze() }
     }
+}
+
+/// Removes `wait` from the valid query string of a pop, however its name is escaped.
+#[cold]
+pub fn without_wait(query: &[u8]) -> Box<[u8]> {
+    let pairs = query.split(|&byte| byte == b'&');
+    Vec::from_iter(pairs.filter(|pair| query_values(pair, ["wait"]).is_err())).join(&b'&').into()
 }
 
 pub(super) fn write_body(first: &FirstResult, popped: &Popped, out: &mut BytesMut) {
@@ -55,10 +81,7 @@ pub const ACK_DOC: Doc = Doc::new(Tag::Ephemeral, "Acknowledge ephemeral message
         "The pop runs unless the request for the acks fails as a whole. If it then fails, the \
          status is still 200, and `popError` has its error.",
     )
-    .bounds(
-        "Those of an ack and of a pop. Acks of over 16 KiB count against \
-         `QUEEN_REQUEST_BUFFER_BYTES` while the pop waits.",
-    )
+    .bounds("Those of an ack and of a pop. The pop does not wait if `results` exceeds 16 KiB.")
     .query::<schema::EphemeralPop>()
     .body::<AckBody<'_>>()
     .returns::<schema::EphemeralAckedNext>();

@@ -18,11 +18,9 @@ use crate::routing::route::Route;
 use crate::routing::routes::EPHEMERAL_POP;
 use queen_api::{ApiError, JSON, Request};
 use queen_ephemeral::api::Response as EphemeralResponse;
-use queen_ephemeral::api::next::FirstResult;
+use queen_ephemeral::api::next::{FirstResult, without_wait};
 use queen_http::{EncodedResponse, ResponseHead, write_head};
-use queen_net::HttpService;
 use queen_runtime as runtime;
-use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{RequestId, TenantId};
 
 /// The unfinished requests of one core that end with a pop.
@@ -31,7 +29,7 @@ pub(super) struct NextPops(RefCell<HashMap<RequestId, Stage>>);
 
 enum Stage {
     /// The push or ack is running.
-    First { tenant: TenantId, query: Box<[u8]>, is_half_closed: bool },
+    First { tenant: TenantId, query: Box<[u8]> },
     /// The pop is running.
     Pop(FirstResult),
 }
@@ -40,9 +38,7 @@ impl NextPops {
     /// Must precede the start of the first part.
     pub(super) fn insert(&self, request_id: RequestId, request: &Request<'_>) {
         let (tenant, query) = (request.tenant, request.raw_query.into());
-        self.0
-            .borrow_mut()
-            .insert(request_id, Stage::First { tenant, query, is_half_closed: false });
+        self.0.borrow_mut().insert(request_id, Stage::First { tenant, query });
     }
 
     #[inline]
@@ -54,14 +50,6 @@ impl NextPops {
     /// Ends a request, so that its pop does not start.
     pub(super) fn remove(&self, request_id: RequestId) {
         self.0.borrow_mut().remove(&request_id);
-    }
-
-    /// Remembers a half-close for a pop that has yet to start.
-    pub(super) fn half_close(&self, request_id: RequestId) {
-        if let Some(Stage::First { is_half_closed, .. }) = self.0.borrow_mut().get_mut(&request_id)
-        {
-            *is_half_closed = true;
-        }
     }
 
     /// Returns the previous stage, or `None` if the client has left.
@@ -98,14 +86,15 @@ impl RequestHandler {
         request_id: RequestId,
     ) -> Submission<Response<'a>> {
         self.next_pops.insert(request_id, request);
-        match self.submit(route, request, first, request_id) {
+        let outcome = match self.submit(route, request, first, request_id) {
             Submission::Ready(part) if part.cost_bytes() <= INLINE_RESPONSE_BYTES_MAX => {
                 self.on_part(request_id, part)
             }
-            // The pop that follows may wait.
-            Submission::Brief => Submission::Pending,
             outcome => outcome,
-        }
+        };
+        // Unlike a brief request it may wait, and unlike a parked one it owes a response after a
+        // half-close.
+        outcome.ready().map_or(Submission::Pending, Submission::Ready)
     }
 
     /// Takes the result of either part, and returns the state of the whole request.
@@ -113,14 +102,19 @@ impl RequestHandler {
         if let Response::Ephemeral(EphemeralResponse::Pushed(_) | EphemeralResponse::Acked(..)) =
             part
         {
-            return self.start_pop(request_id, FirstResult(encode(&part).body()));
+            return self.start_pop(request_id, FirstResult::new(encode(&part).body()));
         }
         Submission::Ready(match (self.next_pops.finish(request_id), part) {
-            (None, part) | (_, part @ Response::Ephemeral(EphemeralResponse::Gone)) => part,
+            (None, part) => part,
+            (Some(first), Response::Ephemeral(EphemeralResponse::Gone)) => {
+                Response::Json(first.without_messages(None))
+            }
             (Some(first), Response::Ephemeral(EphemeralResponse::Popped(popped))) => {
                 Response::Ephemeral(EphemeralResponse::Next(Box::new((first, popped))))
             }
-            (Some(first), error) => Response::Json(first.with_pop_error(&encode(&error).body())),
+            (Some(first), error) => {
+                Response::Json(first.without_messages(Some(&encode(&error).body())))
+            }
         })
     }
 
@@ -145,21 +139,22 @@ impl RequestHandler {
             // The caller may be a peer link, which cannot take a request while it handles a response.
             runtime::spawn(async move {
                 let handler = connections.service();
-                let outcome = handler.start_pop(request_id, FirstResult(part.body()));
+                let outcome = handler.start_pop(request_id, FirstResult::new(part.body()));
                 handler.send_if_ready(request_id, outcome);
             });
             return delivery;
         }
-        let Some(first) = self.next_pops.finish(request_id).filter(|_| !part.is_nothing()) else {
+        let Some(first) = self.next_pops.finish(request_id) else {
             return self.responder().write_to_client(request_id, part, delivery);
         };
         if !has_succeeded {
-            let response = first.with_pop_error(&part.body()).encode();
+            let error = (!part.is_nothing()).then(|| part.body());
+            let response = first.without_messages(error.as_deref()).encode();
             return self.responder().write_to_client(request_id, response, delivery);
         }
         // The comma after the first part replaces the opening brace of the pop's body.
         let members = part.body().slice(1..);
-        let body_bytes = first.0.len() + members.len();
+        let body_bytes = first.bytes() + members.len();
         self.connections.respond_shared(request_id, Some(members), |style, out| {
             write_head(out, &ResponseHead::new(200, JSON, style), body_bytes);
             first.put_start(out);
@@ -182,16 +177,20 @@ impl RequestHandler {
         request_id: RequestId,
         first: FirstResult,
     ) -> Submission<Response<'static>> {
-        // A long wait must not hold the budget of a large push. The results of acks are about as large
-        // as their request, so its charge stands for them.
-        if first.0.len() <= UNBUDGETED_BYTES {
-            self.connections.release_body(request_id);
-        }
-        let Some(Stage::First { tenant, query, is_half_closed }) =
-            self.next_pops.begin_pop(request_id, first)
+        let gone = || Response::Ephemeral(EphemeralResponse::Gone);
+        let has_hung_up = self.connections.has_hung_up(request_id);
+        // A long wait must not hold the budget of a large request.
+        self.connections.release_body(request_id);
+        let may_wait = first.is_small();
+        let Some(Stage::First { tenant, query }) = self.next_pops.begin_pop(request_id, first)
         else {
-            return Submission::Ready(Response::Ephemeral(EphemeralResponse::Gone));
+            return Submission::Ready(gone());
         };
+        if has_hung_up {
+            // The client may have given up during the first part, and would lose the messages.
+            return self.on_part(request_id, gone());
+        }
+        let query = if may_wait { query } else { without_wait(&query) };
         // The token was checked for both parts before the first one started.
         let request = Request {
             raw_query: &query,
@@ -201,12 +200,7 @@ impl RequestHandler {
         let intent = EPHEMERAL_POP.decode(&request, |tenant| self.registry.admits(tenant));
         match self.submit(EPHEMERAL_POP, &request, intent, request_id).map(Response::into_owned) {
             Submission::Ready(response) => self.on_part(request_id, response),
-            waiting => {
-                if is_half_closed {
-                    self.on_half_close(request_id);
-                }
-                waiting
-            }
+            waiting => waiting,
         }
     }
 }

@@ -9,6 +9,7 @@ use crate::support::{
     BrokerBuilder, Client, Cluster, Message, Queue, each_builder, each_setup, eventually,
 };
 
+const PUSH: &str = "/api/v1/ephemeral/push";
 const MIB: usize = 1 << 20;
 
 fn push_body(queue: &Queue, payload: Value) -> Value {
@@ -81,15 +82,23 @@ fn ack_returns_its_results_and_the_next_message() {
 }
 
 #[test]
-fn large_acks_are_followed_by_their_pop() {
+fn large_acks_are_followed_by_a_pop_that_does_not_wait() {
     each_setup(|broker| {
         let queue = broker.queue("jobs");
         queue.push(&[json!("next")]);
         let acks = vec![json!({"id": "x".repeat(1_000)}); 3_000];
         let body = json!({"queue": queue.name, "acks": acks});
-        let response = broker.client().post(&target("ack", &queue, "autoAck=true"), &body);
+        let response = broker
+            .client()
+            .post(&target("ack", &queue, &format!("autoAck=true&{UNTIL_WOKEN}")), &body);
         assert_eq!(payloads(&Message::all(&response)), ["next"]);
         assert_eq!(response.json()["results"].as_array().unwrap().len(), 3_000);
+
+        let body = json!({"queue": queue.name, "acks": acks[..20]});
+        for wait in ["wait", "w%61it"] {
+            let target = target("ack", &queue, &format!("{wait}=true&timeout=300000"));
+            assert_eq!(Message::all(&broker.client().post(&target, &body)), []);
+        }
     });
 }
 
@@ -159,13 +168,13 @@ fn check_departures(connect: impl Fn() -> Client, to: &Queue, source: &Queue) {
         assert_eq!((message.payload, message.attempts), (json!("reply"), 1));
     }
 
-    // A half-close that arrives during the push also ends the wait that follows it.
+    // A half-close ends the wait, or prevents it, but the client still learns of its push.
     let mut client = connect();
     let body = push_body(to, json!("request")).to_string();
     client.send("POST", &target("push", source, UNTIL_WOKEN), Some(body.as_bytes()));
     client.shutdown_write();
-    _ = client.try_read();
-    assert!(client.is_closed());
+    let body = client.read().expect(200);
+    assert_eq!((&body["pushed"], &body["messages"]), (&json!(1), &json!([])));
     eventually("no pop waits", || source.waiting() == 0);
 }
 
@@ -175,6 +184,25 @@ fn client_that_leaves_takes_no_message() {
         for _ in 0..4 {
             check_departures(|| broker.client(), &broker.queue("requests"), &broker.queue("inbox"));
         }
+    });
+}
+
+#[test]
+fn request_behind_a_long_poll_pops_nothing_for_a_client_that_has_left() {
+    each_setup(|broker| {
+        let [idle, source, to] = ["idle", "source", "to"].map(|name| broker.queue(name));
+        source.configure(json!({"maxLength": 1}));
+        source.push(&[json!("stays")]);
+        let mut client = idle.park(broker.client(), "").into_client();
+        // If the pop took the message, the second push would take its room.
+        for (target, queue) in
+            [(&*target("push", &source, "autoAck=true"), &to), (PUSH, &source), (PUSH, &to)]
+        {
+            client.send("POST", target, Some(push_body(queue, json!(1)).to_string().as_bytes()));
+        }
+        drop(client);
+        eventually("the held pushes have run", || to.row().is_some() && to.held().0 == 2);
+        assert_eq!(source.pop_payloads("autoAck=true&batch=2"), ["stays"]);
     });
 }
 

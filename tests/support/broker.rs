@@ -1,7 +1,7 @@
 //! Runs the broker binary as a child process on a free port.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, ErrorKind, Read};
+use std::io::{ErrorKind, Read};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -271,14 +271,12 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// Appends whole lines, so that a test never takes the start of a long line for all of it.
-fn collect(source: impl Read + Send + 'static, output: &Arc<Mutex<Vec<u8>>>) -> JoinHandle<()> {
+fn collect(mut source: impl Read + Send + 'static, output: &Arc<Mutex<Vec<u8>>>) -> JoinHandle<()> {
     let output = Arc::clone(output);
     thread::spawn(move || {
-        let mut source = BufReader::new(source);
-        let mut line = Vec::new();
-        while let Ok(1..) = source.read_until(b'\n', &mut line) {
-            output.lock().unwrap().append(&mut line);
+        let mut chunk = [0; 4096];
+        while let Ok(count @ 1..) = source.read(&mut chunk) {
+            output.lock().unwrap().extend_from_slice(&chunk[..count]);
         }
     })
 }
@@ -348,9 +346,24 @@ impl Broker {
         self.child.lock().unwrap().id()
     }
 
-    /// Combined stdout and stderr so far.
+    /// The complete lines of stdout and stderr so far. A long line arrives in pieces, and a test must
+    /// not take the first for all of it.
     pub fn output(&self) -> String {
+        let mut text = self.raw_output();
+        text.truncate(text.rfind('\n').map_or(0, |end| end + 1));
+        text
+    }
+
+    fn raw_output(&self) -> String {
         String::from_utf8_lossy(&self.output.lock().unwrap()).into_owned()
+    }
+
+    /// Waits until `strace` reports that the broker has entered a system call. It ends that line only
+    /// when the call returns.
+    #[track_caller]
+    pub fn wait_for_syscall(&self, name: &str) {
+        let start = format!("{name}(");
+        eventually(&format!("the broker calls {name}"), || self.raw_output().contains(&start));
     }
 
     /// Waits until the output contains `text`. The log is written and collected by threads of

@@ -154,7 +154,7 @@ fn restart_can_rebind_port() {
 #[ignore = "needs strace"]
 fn one_of_two_brokers_that_start_on_one_port_fails() {
     let delayed = BrokerBuilder::any().with_syscall_fault("listen", "delay_enter=120s").spawn();
-    delayed.wait_for_log("listen(");
+    delayed.wait_for_syscall("listen");
     let other = BrokerBuilder::any().start_on(delayed.address().port()).expect("the port is free");
     delayed.end_syscall_fault();
     assert_eq!(delayed.wait_for_exit().code(), Some(EXIT_ADDRESS_IN_USE));

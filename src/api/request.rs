@@ -156,7 +156,8 @@ fn require_values(query: &[u8]) -> Result<(), String> {
 }
 
 /// Stores values up to the first pair with an escape or an unknown or repeated key. Returns the rest.
-#[inline]
+// Inlined, so that the keys are compared as constants.
+#[inline(always)]
 fn read_plain_pairs<'a>(
     mut query: &'a str,
     keys: &[&str],

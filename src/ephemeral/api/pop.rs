@@ -86,6 +86,7 @@ pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
 }
 
 /// Appends the body without its opening brace.
+#[inline(always)]
 pub(super) fn write_members(popped: &Popped, out: &mut BytesMut) {
     put(out, "\"queue\":\"");
     put(out, &escape(&popped.queue));

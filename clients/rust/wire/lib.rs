@@ -27,6 +27,10 @@ pub const CREDIT: u8 = 8;
 pub const PUBLISH: u8 = 9;
 pub const MESSAGE: u8 = 10;
 pub const GAP: u8 = 11;
+pub const REQUEST: u8 = 12;
+pub const RESPONSE: u8 = 13;
+pub const RECEIPT: u8 = 14;
+pub const CANCEL_REQUEST: u8 = 15;
 
 // The bits of `Header::flags`.
 pub const JSON: u8 = 1;
@@ -38,13 +42,15 @@ pub const END_USER: u8 = 32;
 /// The name of a call starts with `maxWaitMs` in four bytes, the length of the routing key in one,
 /// and the key. Zero stands for none.
 pub const OPTIONS: u8 = 64;
+/// A response has messages, which the broker takes back at `cancel-request` until it gets `receipt`.
+pub const NEEDS_RECEIPT: u8 = 128;
 
 /// The header of a data frame, apart from its [`Lengths`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Header {
     pub kind: u8,
     pub flags: u8,
-    /// The call, as its caller or its worker numbers it.
+    /// The call, as its caller or its worker numbers it, or the request.
     pub id: u32,
     /// The worker or subscriber, or 0 in the frames of a caller. It is 1 in a call that a handler makes.
     pub member: u32,

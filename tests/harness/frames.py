@@ -6,9 +6,10 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 # WebSocket opcodes, with the bit that marks the last fragment.
-TEXT, BINARY, PING, PONG = 0x81, 0x82, 0x89, 0x8A
+TEXT, BINARY, CLOSE, PING, PONG = 0x81, 0x82, 0x88, 0x89, 0x8A
 # Frame types.
 CALL, REPLY, ERROR, END, CREDIT, PUBLISH, MESSAGE = 1, 2, 3, 5, 8, 9, 10
+REQUEST, RESPONSE, RECEIPT, CANCEL_REQUEST = 12, 13, 14, 15
 # Frame flags.
 JSON, WAIT, PART, TTL, OPTIONS = 1, 2, 8, 16, 64
 
@@ -43,16 +44,38 @@ def upgrade_request(host: str = "localhost", headers: Mapping[str, str] | None =
     return f"GET /api/v1/ephemeral/session HTTP/1.1\r\n{lines}\r\n".encode()
 
 
+def apply_mask(body: bytes, mask: bytes) -> bytes:
+    if not any(mask):
+        return body
+    key = (mask * (len(body) // 4 + 1))[: len(body)]
+    return (int.from_bytes(body, "big") ^ int.from_bytes(key, "big")).to_bytes(len(body), "big")
+
+
 def websocket_message(opcode: int, body: bytes = b"", mask: bytes = ZERO_MASK) -> bytes:
-    length = len(body)
-    if mask != ZERO_MASK:
-        key = (mask * (length // 4 + 1))[:length]
-        body = (int.from_bytes(body, "big") ^ int.from_bytes(key, "big")).to_bytes(length, "big")
+    """The messages of a server have an empty `mask`."""
+    length, mask_bit = len(body), 0x80 if mask else 0
     if length < 126:
-        return struct.pack("!BB4s", opcode, 0x80 | length, mask) + body
-    if length < 1 << 16:
-        return struct.pack("!BBH4s", opcode, 0xFE, length, mask) + body
-    return struct.pack("!BBQ4s", opcode, 0xFF, length, mask) + body
+        header = struct.pack("!BB", opcode, mask_bit | length)
+    elif length < 1 << 16:
+        header = struct.pack("!BBH", opcode, mask_bit | 126, length)
+    else:
+        header = struct.pack("!BBQ", opcode, mask_bit | 127, length)
+    return header + mask + apply_mask(body, mask)
+
+
+def take_websocket_frame(received: bytearray) -> tuple[int, bytes] | None:
+    """Removes the first frame, and returns its first byte and its unmasked body. Returns None if it is incomplete."""
+    if len(received) < 2:
+        return None
+    opcode, length = received[0], received[1] & 0x7F
+    mask_start = {126: 4, 127: 10}.get(length, 2)
+    start = mask_start + (4 if received[1] & 0x80 else 0)
+    end = start + (length if length < 126 else int.from_bytes(received[2:mask_start], "big"))
+    if len(received) < end:
+        return None
+    body = apply_mask(bytes(received[start:end]), bytes(received[mask_start:start]))
+    del received[:end]
+    return opcode, body
 
 
 def encode_operations(*operations: Mapping[str, object]) -> bytes:

@@ -11,6 +11,8 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 
 import harness
 from harness import HOST, TIMEOUT_S, Postgres, is_listening, reserve_port, temporary_directory, wait_until
+from harness.frames import TEXT
+from session_relay import SessionRelay
 
 # The limit of every wait, in seconds.
 LONG = TIMEOUT_S
@@ -87,7 +89,16 @@ def cluster(size, **settings):
 
 
 class Proxy(socketserver.ThreadingTCPServer):
-    """Forwards connections to a broker. Patterns are regular expressions for `METHOD /path?query`."""
+    """Forwards connections to a broker. Patterns are regular expressions for `METHOD /path?query`.
+
+    `requests`, `count`, `blocked`, `held`, `held_response`, `unknown_fields` and `lose_response` treat a request
+    in a session like one over HTTP. The handshake of a session is the request `GET /api/v1/ephemeral/session`.
+    In a session, other frames overtake a held request or response. A blocked request or a lost response ends the
+    whole session, and cancels its other pops. A held request still reaches the broker after its client has left.
+
+    Only for sessions: `receipts` and `cancellations` list the requests for which those frames have arrived,
+    `send_reconnect()` and `disconnect()` affect all open sessions, and `strips_upgrade` prevents new ones.
+    """
 
     daemon_threads = True
     request_queue_size = 128
@@ -108,6 +119,10 @@ class Proxy(socketserver.ThreadingTCPServer):
         # These names are changed in requests, so that the broker rejects them with 400.
         self.unknown_fields = ()
         self.pending_loss = None
+        # Removes the `Upgrade` header, as a proxy without WebSockets does.
+        self.strips_upgrade = False
+        self.sessions = []
+        self.receipts, self.cancellations = [], []
         threading.Thread(target=self.serve_forever, args=[0.02]).start()
 
     def close(self):
@@ -120,6 +135,39 @@ class Proxy(socketserver.ThreadingTCPServer):
 
     def count(self, pattern):
         return sum(bool(re.search(pattern, request)) for request in self.requests)
+
+    def send_reconnect(self):
+        """Sends the frame of a broker that is stopping."""
+        for session in list(self.sessions):
+            session.send_to_client(TEXT, b'[{"op":"reconnect"}]')
+
+    def disconnect(self):
+        for session in list(self.sessions):
+            session.disconnect()
+
+    def admits(self, request):
+        """Records the request, and returns whether it may reach the broker."""
+        self.requests.append(request)
+        return not ((blocked := self.blocked) and re.search(blocked, request))
+
+    def holds_request(self, request):
+        return bool((held := self.held) and re.search(held, request))
+
+    def with_unknown_fields(self, data):
+        for field in self.unknown_fields:
+            data = data.replace(field, field[::-1])
+        return data
+
+    def holds_response(self, data):
+        if is_held := bool((text := self.held_response) and text in data):
+            self.has_held_response = True
+        return is_held
+
+    def loses_response(self, request, data):
+        if is_lost := bool((loss := self.pending_loss) and re.search(loss[0], request) and loss[1] in data):
+            self.pending_loss = None
+            loss[2]()
+        return is_lost
 
     def finish_request(self, client, _address):
         self.connections += 1
@@ -134,21 +182,30 @@ class Proxy(socketserver.ThreadingTCPServer):
             source = select.select([client, broker], [], [])[0][0]
             if not (data := source.recv(1 << 16)):
                 return
-            # The libraries do not pipeline, so each request begins a read.
-            if source is client and (line := re.match(rb"([A-Z]+ /\S*) HTTP/1", data)):
-                request = line[1].decode()
-                self.requests.append(request)
-                if (blocked := self.blocked) and re.search(blocked, request):
+            if source is broker:
+                if data.startswith(b"HTTP/1.1 101"):
+                    return self.forward_session(client, broker, data)
+                while self.holds_response(data):
+                    time.sleep(0.03)
+                if self.loses_response(request, data):
                     return
-                while (held := self.held) and re.search(held, request):
+                client.sendall(data)
+                continue
+            # The libraries do not pipeline, so each request begins a read.
+            if line := re.match(rb"([A-Z]+ /\S*) HTTP/1", data):
+                request = line[1].decode()
+                if not self.admits(request):
+                    return
+                while self.holds_request(request):
                     time.sleep(0.1)
-            for field in self.unknown_fields if source is client else ():
-                data = data.replace(field, field[::-1])
-            while source is broker and (text := self.held_response) and text in data:
-                self.has_held_response = True
-                time.sleep(0.03)
-            if source is broker and (loss := self.pending_loss) and re.search(loss[0], request) and loss[1] in data:
-                self.pending_loss = None
-                loss[2]()
-                return
-            (broker if source is client else client).sendall(data)
+                if self.strips_upgrade:
+                    data = re.sub(rb"(?im)^(upgrade|connection):.*\n", b"", data)
+            broker.sendall(self.with_unknown_fields(data))
+
+    def forward_session(self, client, broker, handshake_response):
+        client.sendall(handshake_response)
+        self.sessions.append(session := SessionRelay(self, client, broker))
+        try:
+            session.run()
+        finally:
+            self.sessions.remove(session)

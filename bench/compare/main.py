@@ -19,8 +19,10 @@ from subprocess import check_output, run
 
 import report
 from harness import HarnessError, create_certificate
+from library_workloads import LibraryRounds, library_workloads
 from replay import take_turns
-from report import PARTS, ROOT, UNRELEASED, build_label, describe_ratio, number
+from report import PARTS, ROOT, UNRELEASED, build_label
+from result_rows import describe_ratio, number
 from systems import (
     BULLMQ,
     PYTHON_SDK,
@@ -40,10 +42,12 @@ from systems import (
     peer_systems,
     prepare_clients,
     queen_systems,
+    valkey_clients,
 )
 from workloads import WORKLOADS, Round
 
 BASELINE = "baseline"
+WORKLOADS_BY_PART = WORKLOADS | {"libraries": library_workloads()}
 
 
 def measure_round(options, workload, systems):
@@ -55,14 +59,22 @@ def measure_round(options, workload, systems):
     return [workload.measure(Round(system, workload, duration_s, options.tiny)) for system in systems]
 
 
-def compare(options, workload, systems):
-    """Measures the systems, by label, in turn. Prints and yields a row per metric and peer."""
+def measure_rounds(options, workload, systems):
+    """Returns for each system, by label, the metrics of each round."""
+    if isinstance(workload.measure, LibraryRounds):
+        return workload.measure(systems, options.rounds, options.duration_s * workload.duration_factor)
     samples = {label: [] for label in systems}
     for round_number in range(options.rounds if workload.is_timed else 1):
         # Alternating the order cancels drift.
         labels = list(systems)[:: -1 if round_number % 2 else 1]
         for label, sample in zip(labels, measure_round(options, workload, [systems[label] for label in labels])):
             samples[label].append(sample)
+    return samples
+
+
+def compare(options, workload, systems):
+    """Measures the systems, by label, in turn. Prints and yields a row per metric and peer."""
+    samples = measure_rounds(options, workload, systems)
     for metric in workload.metrics:
         values = {label: [sample[metric] for sample in samples[label]] for label in systems}
         ours = values.pop("queen")
@@ -135,9 +147,11 @@ def describe_part(options, part, systems):
     if part == "http":
         # wrk runs for whole seconds.
         conditions |= {"nginx": systems["nginx"].version(), "duration_s": math.ceil(options.duration_s)}
-    if part in ("clients", "bullmq"):
+    if part in ("clients", "libraries", "bullmq"):
         node = version_number("node", "--version")
         conditions["runtimes"] = f"Python {platform.python_version()}, Node.js {node}"
+    if part == "libraries":
+        conditions["valkey_clients"] = valkey_clients({each.language for each in options.workloads[part]})
     if part == "replay":
         conditions["servers"] = f"{systems['redis'].version()} and {systems['nats'].version()}"
         conditions["avx512"] = "has" if " avx512f" in Path("/proc/cpuinfo").read_text() else "lacks"
@@ -241,10 +255,10 @@ def parse_options():
         options.out = ROOT
     options.workloads = {}
     for part in options.parts:
-        if selected := [each for each in WORKLOADS[part] if re.search(options.rows, each.name, re.IGNORECASE)]:
+        if selected := [each for each in WORKLOADS_BY_PART[part] if re.search(options.rows, each.name, re.IGNORECASE)]:
             options.workloads[part] = selected
     if not options.workloads:
-        names = [each.name for part in options.parts for each in WORKLOADS[part]]
+        names = [each.name for part in options.parts for each in WORKLOADS_BY_PART[part]]
         sys.exit("\n  ".join(["--rows matches none of:", *names]))
     return options
 

@@ -11,10 +11,26 @@ from collections import Counter
 from html import escape
 from pathlib import Path
 
+from library_report import NO_RESULTS, library_sections, worst_library_row
+from result_rows import (
+    BYTES_PER_UNIT,
+    advantage,
+    describe_ratio,
+    format_ratio,
+    group,
+    is_higher_better,
+    markdown,
+    number,
+    quantity,
+    quotient,
+    select,
+    verdict,
+)
+
 ROOT = Path(__file__).resolve().parents[2]
 PARTS = (
-    "load isolation keys clients payloads tls polling relay grpc topics queues cycles http replay scaling durable"
-    " jobs bullmq memory"
+    "load isolation keys clients payloads tls polling relay grpc topics queues cycles libraries http replay scaling"
+    " durable jobs bullmq memory"
 ).split()
 # The sections of bench/results/README.md. The manual has the others.
 DETAILS = "replay builds http payloads tls polling keys relay grpc jobs".split()
@@ -54,7 +70,6 @@ MEASURES = {
 }
 SERVER_BUSY = "server busy, %"
 GENERATOR_BUSY = "generator busy, %"
-BYTES_PER_UNIT = {"bytes": 1, "RSS, KiB": 2**10, "RSS, MiB": 2**20}
 # Two parts measure this workload, and the README shows the less favourable one.
 ONE_CALLER = "^Rust, 1 caller(, busy polling)?$"
 # The name of each row in the README's chart, and patterns for its workload, metric and peer. Of several peers, it
@@ -93,8 +108,6 @@ LIST_ROWS = {
     "Single pushes": "^single pushes",
     "16 pipelined pushes": "^16 pipelined pushes",
     "Pipelined, random JSON, 64 queues": "scattered over 64 queues",
-    "Push and pop, 4 KiB": "push and pop of 4 KiB",
-    "Push and pop, batches of 100": "batches of 100, varied records",
     "Batches, random JSON, 32 queues": "push and pop, batches of 100, random JSON, 32 queues",
 }
 UNEVEN = "8 workers, one call at a time each, 100 calls/s. Calls take 2 ms, but every 50th takes 500 ms."
@@ -103,29 +116,6 @@ UNEVEN = "8 workers, one call at a time each, 100 calls/s. Calls take 2 ms, but 
 def write(path, content):
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(content)
-
-
-def rounded(value, significant_digits=3):
-    return float(f"{value:.{significant_digits}g}")
-
-
-def number(value, significant_digits=3):
-    return f"{rounded(value, significant_digits):,.10g}"
-
-
-def is_higher_better(row):
-    return row["metric"].endswith(("/s", "%"))
-
-
-def quotient(row):
-    """Divides queen's median by the peer's, both as they are printed, so that a reader's division gives the same."""
-    ours, theirs = rounded(row["queen"]), rounded(row["other"])
-    return ours / theirs if theirs else math.inf
-
-
-def advantage(row):
-    """Orders the results of one row from the least to the most favourable for queen."""
-    return (quotient(row), row["queen"]) if is_higher_better(row) else (-quotient(row), -row["queen"])
 
 
 def least_favourable(results):
@@ -137,16 +127,6 @@ def least_favourable(results):
     return row
 
 
-def verdict(row):
-    """A range that includes 1 is level. Rounding to the printed digits can cancel a lead, but never a loss."""
-    margins = [ratio - 1 for ratio in row["ratio"]] if row["ratio"] else [row["queen"] - row["other"]]
-    if not is_higher_better(row):
-        margins = [-margin for margin in margins]
-    if max(margins) < 0:
-        return "behind"
-    return "ahead" if round(min(margins), 2) > 0 else "level"
-
-
 def title(row):
     mark = " †" if row.get("is_older") else ""
     # The names of clients keep their case.
@@ -154,54 +134,9 @@ def title(row):
     return (name if re.match(r"\w+: ", name) else name[0].upper() + name[1:]) + mark
 
 
-def group(rows, *fields):
-    groups = {}
-    for row in rows:
-        groups.setdefault(tuple(row[field] for field in fields), []).append(row)
-    return list(groups.values())
-
-
-def select(rows, workload="", metric="", peer=""):
-    patterns = {"workload": workload, "metric": metric, "peer": peer}
-    return [row for row in rows if all(re.search(patterns[key], row[key]) for key in patterns)]
-
-
-def quantity(row, value):
-    """Formats a value of the row's metric with its unit."""
-    if row["metric"].endswith("/s"):
-        return f"{number(value)}/s"
-    if row["metric"].endswith("%"):
-        # A few failures must not be rounded to 100%.
-        return f"{number(value)}%"
-    if row["metric"] not in BYTES_PER_UNIT:
-        return f"{number(value)} µs" if value < 1000 else f"{number(value / 1000)} ms"
-    size = value * BYTES_PER_UNIT[row["metric"]]
-    if size < 2**10:
-        return f"{number(size)} bytes"
-    return f"{number(size / 2**10)} KiB" if size < 2**20 else f"{number(size / 2**20)} MiB"
-
-
-def format_ratio(ratio):
-    return f"{ratio:.2f}" if 0.1 <= ratio < 10 else number(ratio, 2)
-
-
-def describe_ratio(row):
-    """Formats the quotient of the medians, with the range of the rounds' own ratios if they differ."""
-    if not row["ratio"]:
-        return "–"
-    _, low, high = row["ratio"]
-    spread = "" if low == high else f" ({format_ratio(low)}–{format_ratio(high)})"
-    return format_ratio(quotient(row)) + spread
-
-
 def system(row):
     """Returns the key of the peer's name and version in the saved setup."""
     return "redis" if row["peer"].startswith(("Redis", "Valkey")) else "nats"
-
-
-def markdown(header, lines, text_columns):
-    rule = ["---"] * text_columns + ["--:"] * (len(header) - text_columns)
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in [header, rule, *lines])
 
 
 def comparison_table(rows, versions):
@@ -515,11 +450,13 @@ def durable_blocks(results, versions):
 
 def benchmark_sections(parts, rows, versions):
     """Returns the paragraphs of each section that has results."""
-    sections = {}
+    sections = dict.fromkeys(["libraries", "transfers"], [NO_RESULTS])
     all_rows = [row for results in parts.values() for row in results["rows"]]
     for part, results in parts.items():
         if part == "durable":
             sections[part] = durable_blocks(results, versions)
+        elif part == "libraries":
+            sections |= library_sections(results, describe_rounds(results))
         elif part == "jobs":
             caption = f"{describe_backlog_rounds(results)} The SDK is {results['sdk']}; {results['runtimes']}."
             sections[part] = [caption, durable_table(results["rows"])]
@@ -633,7 +570,8 @@ def load(out):
 
 def generate(out):
     runs, parts = load(out)
-    if out == ROOT and (missing := [part for part in PARTS if part not in parts]):
+    # The sections of the part `libraries` say so if it has no results.
+    if out == ROOT and (missing := [part for part in PARTS if part not in (*parts, "libraries")]):
         raise SystemExit(f"the pages need all parts; run bench/compare/run.sh --parts {' '.join(missing)}")
     setup = merge(run["setup"] for run in runs)
     # The README and the charts select by name, and the part `replay` has similar names and other builds as peers.
@@ -658,6 +596,7 @@ def generate(out):
     run_counts = {same[0]["version"]: min(len(row["by_run"]) for row in same) for same in by_version}
     chart = "![The ratios of queen to other brokers, with their ranges](docs/charts/ratios.svg)"
     summary = [chart, readme_table(shown, setup), conditions(run_counts, "bench/results"), readme_scaling(rows)]
+    summary += worst_library_row(parts.get("libraries"))
     lists = [readme_lists_table(parts.get("replay", {}).get("rows", []))]
     update_page(out, "bench/results/README.md", {name: sections.pop(name) for name in DETAILS if name in sections})
     update_page(out, "docs/reference/benchmarks.md", sections)

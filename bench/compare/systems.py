@@ -21,6 +21,8 @@ TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 # For the environment of clients, so that no proxy is measured. Builds and installations may need the proxy.
 NO_PROXY = {"no_proxy": "*", "NO_PROXY": "*"}
 NATS_PY = "2.17.0"
+REDIS_PY = "8.2.1"
+HIREDIS = "3.5.0"
 PYTHON_SDK = "2.6.0"
 # The Python client of pgmq, which includes its SQL.
 PGMQ_PY = "1.1.4"
@@ -38,6 +40,22 @@ NATS_LIBRARIES = {
 TONIC = "tonic " + re.search(r'^tonic = .*?"=(.+?)"', (CLIENTS / "Cargo.toml").read_text(), re.M)[1]
 BULLMQ = "BullMQ " + re.search(r'"bullmq": "(.+?)"', (CLIENTS / "package.json").read_text())[1]
 ALL_CPUS = sorted(os.sched_getaffinity(0))
+
+
+def valkey_clients(languages):
+    """Names the clients with which the part `libraries` compares these languages."""
+
+    def version(manifest, pattern):
+        return re.search(pattern, (CLIENTS / manifest).read_text(), re.M)[1]
+
+    names = []
+    if "Python" in languages:
+        names.append(f"redis-py {REDIS_PY} with hiredis {HIREDIS}")
+    if "JavaScript" in languages:
+        names.append("node-redis " + version("package.json", r'"@redis/client": "(.+?)"'))
+    if "Rust" in languages:
+        names.append("the `redis` crate " + version("Cargo.toml", r'^redis = .*?"=?(\d.+?)"'))
+    return ", ".join(names)
 
 
 def one_cpu_per_core():
@@ -136,7 +154,7 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
         venv = directory / ".venv"
         library = checkout / "clients/python"
         pip = [venv / "bin/pip", "install", "--quiet", "--disable-pip-version-check"]
-        pip += [f"nats-py=={NATS_PY}", "orjson", "-e", library]
+        pip += [f"nats-py=={NATS_PY}", f"redis=={REDIS_PY}", f"hiredis=={HIREDIS}", "orjson", "-e", library]
         # Without sniffio, the SDK's HTTP client repeats a failing import in every request.
         pip += [f"queen-mq=={PYTHON_SDK}", "sniffio"]
         requirements = f"{pip}\n{(library / 'pyproject.toml').read_text()}"
@@ -145,6 +163,8 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
         commands["Python jobs"] = [venv / "bin/python", directory / "jobs.py"]
         commands["Python keys"] = [venv / "bin/python", directory / "routing_keys.py"]
         commands["Python backlog"] = [venv / "bin/python", directory / "backlog.py"]
+        commands["Python ephemeral"] = [venv / "bin/python", directory / "ephemeral.py"]
+        commands["Python ephemeral threads"] = [venv / "bin/python", directory / "ephemeral_threads.py"]
     if "JavaScript" in languages:
         npm = "npm install --loglevel=error --no-package-lock --no-audit --no-fund --omit=dev --include=optional"
         # Older releases have their manifest beside the library.
@@ -155,6 +175,7 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
         check_bufferutil(library)
         commands["JavaScript"] = ["node", directory / "request_reply.js"]
         commands["JavaScript backlog"] = ["node", directory / "backlog.js"]
+        commands["JavaScript ephemeral"] = ["node", directory / "ephemeral.js"]
     return commands
 
 

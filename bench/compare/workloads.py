@@ -58,7 +58,8 @@ TIMEOUT_S = 120
 @dataclass
 class Workload:
     name: str
-    # Takes a `Round`, and returns a value for each metric. With the generator, it is one of replay_loads.py.
+    # Takes a `Round`, and returns a value for each metric. With the generator, it is one of replay_loads.py,
+    # and in the part `libraries` a `LibraryRounds`.
     measure: Callable
     metrics: list
     # The label of each peer in the results, and its name in systems.py.

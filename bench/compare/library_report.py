@@ -62,7 +62,7 @@ def library_sections(results: dict[str, Any], rounds: str) -> dict[str, list[str
     """Returns the paragraphs of each section that has rows. `rounds` describes the rounds of `results`."""
     sections = {}
     build = " or ".join(BUILDS.get(name, "a build") for name in results["profile"].split(" or "))
-    caption = f"Measured with {build} of commit {results['commit']}, on {results['machine']}. {rounds}"
+    caption = f"The broker is {build} of commit {results['commit']}, on {results['machine']}. {rounds}"
     if rates := select(results["rows"], peer="Valkey"):
         peers = f"The other server is {results['redis']}, and its clients are {results['valkey_clients']}"
         sections["libraries"] = [f"{caption} {peers}; {results['runtimes']}.", rates_table(rates)]

@@ -25,14 +25,19 @@ const NORMAL_CLOSURE: u16 = 1000;
 const CONNECT_ID: u32 = 0;
 
 /// An event that the task of a session reports.
-pub(crate) enum Event {
+pub(crate) enum Event<'a> {
     /// Another [`TICK_INTERVAL`] has passed.
     Tick,
     /// The session takes no new work. This is reported once.
     Retired,
+    /// A `response` has arrived.
+    Response(data::Frame),
+    /// The connection has ended. This is the last event.
+    Closed { reason: &'a str },
 }
 
-type OnEvent = Box<dyn Fn(Event) + Send + Sync>;
+/// Runs without the session's lock.
+pub(crate) type OnEvent = Box<dyn Fn(Event<'_>) + Send + Sync>;
 
 /// A session whose `connect` has succeeded, and which is not in use yet.
 pub(crate) struct Opened {
@@ -175,6 +180,7 @@ impl Connection {
                     CALL | MESSAGE | GAP => self.shared.on_member_frame(frame),
                     CANCEL => self.shared.on_cancel(frame.header),
                     data::CREDIT => self.shared.on_credit(frame.header),
+                    data::RESPONSE => (self.on_event)(Event::Response(frame)),
                     REPLY | ERROR | FAILURE | RECIPIENTS | END => {
                         self.shared.on_caller_frame(frame);
                     }
@@ -244,6 +250,7 @@ impl Drop for Connection {
         self.shared.state().is_closed = true;
         self.retire();
         self.shared.clear(&self.reason);
+        (self.on_event)(Event::Closed { reason: &self.reason });
     }
 }
 

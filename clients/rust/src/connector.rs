@@ -2,19 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use rand::seq::SliceRandom;
-use serde_json::json;
-use tokio::sync::{broadcast, oneshot, watch};
+use tokio::sync::{broadcast, oneshot};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::connection::{Event, OpenError, Opened};
+use crate::connection::{Event, OnEvent, OpenError, Opened};
+use crate::current_token::{CurrentToken, check_credential};
 use crate::error::is_overloaded;
-use crate::outbox::Outgoing;
 use crate::session::{Call, Session};
-use crate::tokens::Renewal;
 use crate::transport::{Broker, Credentials, without_credentials};
 use crate::waiting_lists::{ServiceKey, Waiting};
 use crate::{Callback, Error, Options, connection};
@@ -31,36 +29,22 @@ type Connected = Result<Arc<Session>, Error>;
 pub(crate) struct Connector {
     pub(crate) options: Options,
     /// In the order in which they are tried, each with its position in the application's list.
-    brokers: Vec<(usize, Broker)>,
-    renewal: Option<tokio::sync::Mutex<Renewal>>,
-    /// The latest rejection of a token that has no source. A change ends [`crate::Client::run`].
-    pub(crate) token_rejection: watch::Sender<Option<Error>>,
+    brokers: Arc<[(usize, Broker)]>,
+    pub(crate) token: Arc<CurrentToken>,
+    /// Receives the events of all sessions, after the connector has handled them.
+    on_event: Option<OnEvent>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    token: Option<String>,
     session: Option<Arc<Session>>,
-    /// Earlier sessions, which need a valid token until their calls have ended.
-    retired: Vec<Weak<Session>>,
     /// The result of the attempt to connect that is in progress, if any.
     attempt: Option<broadcast::WeakSender<Connected>>,
     backoff: Backoff,
     failovers: usize,
     /// Twice the duration of the last attempt that succeeded or timed out.
     connect_timeout: Duration,
-}
-
-fn check_credential(value: &str) -> Result<(), Error> {
-    if value.contains(char::is_control) {
-        return Err(Error::invalid("control character in the token or tenant"));
-    }
-    Ok(())
-}
-
-fn renew(session: &Session, token: &str) {
-    session.0.send(Outgoing::control(&json!({"op": "renew", "token": token})));
 }
 
 fn notify(callback: Option<&Callback>) {
@@ -79,10 +63,21 @@ impl Connector {
         if options.shuffle_urls {
             brokers.shuffle(&mut rand::rng());
         }
-        let renewal = options.token_source.take().map(|source| Renewal::new(source).into());
-        let state = Mutex::new(State { token, ..State::default() });
-        let token_rejection = watch::Sender::new(None);
-        Ok(Connector { options, brokers, renewal, token_rejection, state })
+        let token = Arc::new(CurrentToken::new(token, options.token_source.take()));
+        let (brokers, state) = (brokers.into(), Mutex::default());
+        Ok(Connector { options, brokers, token, on_event: None, state })
+    }
+
+    /// Returns a connector with the same brokers and token, and with sessions of its own, which the
+    /// application's callbacks do not describe.
+    pub(crate) fn with_own_sessions(&self, on_event: OnEvent) -> Connector {
+        Connector {
+            options: Options { on_connected: None, on_disconnected: None, ..self.options.clone() },
+            brokers: Arc::clone(&self.brokers),
+            token: Arc::clone(&self.token),
+            on_event: Some(on_event),
+            state: Mutex::default(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -90,38 +85,7 @@ impl Connector {
     }
 
     fn credentials(&self) -> Credentials {
-        Credentials { token: self.state().token.clone(), tenant: self.options.tenant.clone() }
-    }
-
-    pub(crate) fn set_token(&self, token: &str) -> Result<(), Error> {
-        check_credential(token)?;
-        let mut state = self.state();
-        state.token = Some(token.to_owned());
-        for session in state.retired.iter().filter_map(Weak::upgrade).chain(state.session.clone()) {
-            renew(&session, token);
-        }
-        Ok(())
-    }
-
-    /// If the token source fails, the previous token may still be valid.
-    async fn refresh_token(&self) -> Result<(), Error> {
-        let Some(renewal) = &self.renewal else { return Ok(()) };
-        let token = renewal.lock().await.token().await;
-        let current = self.state().token.clone();
-        match token {
-            Ok(token) if current.as_ref() == Some(&token) => Ok(()),
-            Ok(token) => self.set_token(&token),
-            Err(error) => {
-                tracing::warn!(error, "cannot get a token");
-                current.map(drop).ok_or(Error::Unavailable(format!("cannot get a token: {error}")))
-            }
-        }
-    }
-
-    fn refresh_token_if_due(self: Arc<Self>) {
-        if self.renewal.as_ref().is_some_and(|it| it.try_lock().is_ok_and(|it| it.is_due())) {
-            tokio::spawn(async move { self.refresh_token().await });
-        }
+        Credentials { token: self.token.get(), tenant: self.options.tenant.clone() }
     }
 
     /// Like [`Connector::retry`], but also gives up at the call's wait limit.
@@ -217,12 +181,12 @@ impl Connector {
     /// first in the list, so that clients with the same list meet there.
     async fn connect(self: Arc<Self>, start: Instant) -> Connected {
         sleep_until(start).await;
-        self.refresh_token().await?;
+        self.token.refresh().await?;
         let mut reason = String::new();
         let mut mismatch = None;
         let mut detached = BTreeMap::new();
         let limit = self.state().connect_timeout.clamp(CONNECT_TIMEOUT_MIN, CONNECT_TIMEOUT_MAX);
-        for _ in &self.brokers {
+        for _ in self.brokers.iter() {
             let index = self.state().failovers % self.brokers.len();
             let (position, broker) = &self.brokers[index];
             let credentials = self.credentials();
@@ -243,13 +207,10 @@ impl Connector {
                     return Err(error);
                 }
                 Ok(Err(OpenError::Other(error @ Error::Rejected { status: 400..=403, .. }))) => {
-                    if let Some(renewal) = &self.renewal {
-                        renewal.lock().await.on_rejected();
-                    }
-                    self.refresh_token().await?;
+                    self.token.refresh_after_rejection().await?;
                     // A rejection does not apply to a token that was set in the meantime.
-                    if self.state().token == credentials.token {
-                        self.report_if_final(error.clone());
+                    if self.token.get() == credentials.token {
+                        self.token.report_if_final(error.clone());
                         return Err(error);
                     }
                     error.to_string()
@@ -272,43 +233,37 @@ impl Connector {
         Ok(self.install(opened, &credentials))
     }
 
-    fn report_if_final(&self, mut rejection: Error) {
-        if self.renewal.is_none()
-            && let Error::Rejected { status: 401 | 403, message, .. } = &mut rejection
-        {
-            message.push_str("; restart with a valid token, or use QUEEN_TOKEN_FILE to renew it");
-            self.token_rejection.send_replace(Some(rejection));
-        }
-    }
-
     fn install(self: &Arc<Self>, opened: Opened, used: &Credentials) -> Arc<Session> {
         let connector = Arc::downgrade(self);
-        let on_event = move |event| match (connector.upgrade(), event) {
-            (Some(connector), Event::Tick) => connector.refresh_token_if_due(),
-            (Some(connector), Event::Retired) => connector.retire_session(),
-            (None, _) => {}
-        };
-        let (session, task) = opened.start(Box::new(on_event));
+        let (session, task) = opened.start(Box::new(move |event| {
+            if let Some(connector) = connector.upgrade() {
+                connector.handle_event(event);
+            }
+        }));
         notify(self.options.on_connected.as_ref());
-        let mut state = self.state();
-        if state.token != used.token
-            && let Some(token) = &state.token
-        {
-            renew(&session, token);
-        }
-        let session = Arc::clone(state.session.insert(Arc::new(session)));
-        drop(state);
+        let session = Arc::new(session);
+        self.token.add_session(&session, used.token.as_deref());
+        self.state().session = Some(Arc::clone(&session));
         tokio::spawn(task);
         session
+    }
+
+    fn handle_event(&self, event: Event<'_>) {
+        match event {
+            Event::Tick => self.token.refresh_if_due(),
+            Event::Retired => self.retire_session(),
+            Event::Response(_) | Event::Closed { .. } => {}
+        }
+        if let Some(on_event) = &self.on_event {
+            on_event(event);
+        }
     }
 
     /// Called once for the current session, when it takes no new work.
     fn retire_session(&self) {
         notify(self.options.on_disconnected.as_ref());
         let mut state = self.state();
-        let session = state.session.take();
-        state.retired.retain(|session| session.strong_count() > 0);
-        state.retired.extend(session.as_ref().map(Arc::downgrade));
+        state.session = None;
         state.failovers += 1;
     }
 }

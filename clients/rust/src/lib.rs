@@ -1,4 +1,4 @@
-//! Request/reply and publish/subscribe with queen's services and topics.
+//! Request/reply, publish/subscribe and ephemeral queues for the queen message broker.
 //!
 //! A [`Client`] keeps one active session with a broker, over which it can both serve and call:
 //!
@@ -22,6 +22,8 @@
 //! }
 //! ```
 //!
+//! [`Client::ephemeral`] has the operations on queues, which use a second session.
+//!
 //! In the broker's repository, `docs/guides/request-reply.md` describes the guarantees, and
 //! `docs/reference/sessions.md` the protocol.
 
@@ -31,6 +33,7 @@ mod call_options;
 mod connection;
 mod connector;
 mod control;
+mod current_token;
 mod data;
 mod endpoint;
 mod error;
@@ -41,6 +44,7 @@ mod outbox;
 mod parent;
 mod payload;
 mod proxy;
+mod queues;
 mod refusal;
 mod registration;
 mod serve_options;
@@ -71,6 +75,11 @@ pub use error::{Error, HandlerError};
 pub use members::{Member, MemberEvent, MemberKind, MemberWatch};
 use parent::{Parent, unless_cancelled};
 pub use payload::{Decode, Encode, Headers, Message, Payload, Reply, Request, SlotGuard};
+use queues::Requests;
+pub use queues::{
+    AckOptions, AckOutcome, AckStatus, EphemeralQueues, PopOptions, PushOptions, QueueMessage,
+    WorkOptions,
+};
 pub use serve_options::ServeOptions;
 use service::Services;
 pub use service::{Response, Service};
@@ -106,9 +115,9 @@ pub struct Options {
     pub shuffle_urls: bool,
     /// Time limit for the broker to accept a published message. Default: 5 s.
     pub publish_timeout: Duration,
-    /// Called when a session has opened.
+    /// Called when a session for calls and topics has opened.
     pub on_connected: Option<Callback>,
-    /// Called when the session has ended or its broker is stopping.
+    /// Called when that session has ended or its broker is stopping.
     pub on_disconnected: Option<Callback>,
 }
 
@@ -195,10 +204,11 @@ impl RequestOptions {
     }
 }
 
-/// A client of one broker or cluster. Clones share one session.
+/// A client of one broker or cluster. Clones share its sessions.
 #[derive(Clone)]
 pub struct Client {
     connector: Arc<Connector>,
+    requests: Arc<Requests>,
     services: Arc<Services>,
     wildcard_warning: Arc<Once>,
 }
@@ -233,8 +243,10 @@ impl Client {
         if urls.is_empty() {
             return Err(Error::invalid("expected at least one URL"));
         }
+        let connector = Connector::new(urls, options)?;
         Ok(Client {
-            connector: Arc::new(Connector::new(urls, options)?),
+            requests: Requests::new(&connector),
+            connector: Arc::new(connector),
             services: Arc::default(),
             wildcard_warning: Arc::new(Once::new()),
         })
@@ -242,7 +254,7 @@ impl Client {
 
     /// Replaces the bearer token, including that of running services and subscriptions.
     pub fn set_token(&self, token: &str) -> Result<(), Error> {
-        self.connector.set_token(token)
+        self.connector.token.set(token)
     }
 
     /// Calls one worker at most once and returns its reply. Dropping the future withdraws the call,

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tungstenite::protocol::frame::coding::{Data, OpCode};
 
 use crate::Error;
-use crate::data::{Content, Header};
+use crate::data::{Content, Header, RECEIPT};
 use crate::websocket::Writer;
 
 /// The broker starts on a message only when all of it has arrived.
@@ -31,6 +31,11 @@ impl Outgoing {
         Outgoing::Data { header, options: Box::default(), content }
     }
 
+    /// A data frame that has only an `id`.
+    pub(crate) fn empty(kind: u8, id: u32) -> Outgoing {
+        Outgoing::data(Header { kind, id, ..Header::default() }, Arc::default())
+    }
+
     pub(crate) fn control(frame: &Value) -> Outgoing {
         Outgoing::Message(OpCode::Data(Data::Text), frame.to_string().into())
     }
@@ -49,6 +54,8 @@ pub(crate) struct Outbox {
     frames: VecDeque<Option<Outgoing>>,
     /// The position of the first of `frames`.
     taken: u64,
+    /// The ids of the `receipt` frames that wait for another reason to write.
+    pub(crate) receipts: Vec<u32>,
     pub(crate) max_message_bytes: usize,
 }
 
@@ -76,6 +83,11 @@ impl Outbox {
     pub(crate) fn push(&mut self, frame: Outgoing) -> u64 {
         self.frames.push_back(Some(frame));
         self.taken + self.frames.len() as u64 - 1
+    }
+
+    pub(crate) fn release_receipts(&mut self) {
+        let receipts = self.receipts.drain(..).map(|id| Some(Outgoing::empty(RECEIPT, id)));
+        self.frames.extend(receipts);
     }
 
     /// Removes a frame. Returns false if it has already been taken.

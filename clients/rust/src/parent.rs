@@ -4,12 +4,13 @@
 //! A task that a handler spawns is polled outside it, and inherits nothing.
 
 use std::cell::RefCell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::{Error, Headers};
+use crate::{Error, HandlerError, Headers};
 
 thread_local! {
     static CURRENT: RefCell<Option<Parent>> = const { RefCell::new(None) };
@@ -17,7 +18,8 @@ thread_local! {
 
 pub(crate) struct Parent {
     pub(crate) worker_id: usize,
-    pub(crate) deadline: Instant,
+    /// The job of a queue has none.
+    pub(crate) deadline: Option<Instant>,
     /// Only for a blocking handler, because an asynchronous one is dropped with its calls.
     pub(crate) cancellation: Option<Cancellation>,
     pub(crate) trace: Option<TraceContext>,
@@ -58,12 +60,17 @@ impl Cancellation {
 }
 
 impl Parent {
-    /// `action` must not panic.
-    pub(crate) fn scope<T>(self, action: impl FnOnce() -> T) -> T {
+    /// Runs code of the application, and turns a panic into an error. The panic hook has already
+    /// printed its location.
+    pub(crate) fn enter<T>(self, action: impl FnOnce() -> T) -> Result<T, HandlerError> {
         let outer = CURRENT.replace(Some(self));
-        let result = action();
+        let result = catch_unwind(AssertUnwindSafe(action));
         CURRENT.set(outer);
-        result
+        result.map_err(|panic| {
+            let text = panic.downcast_ref::<String>().map(String::as_str);
+            let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+            format!("the handler panicked: {text}").into()
+        })
     }
 
     pub(crate) fn belongs_to(worker_id: usize) -> bool {
@@ -71,7 +78,7 @@ impl Parent {
     }
 
     pub(crate) fn deadline() -> Option<Instant> {
-        CURRENT.with_borrow(|parent| Some(parent.as_ref()?.deadline))
+        CURRENT.with_borrow(|parent| parent.as_ref()?.deadline)
     }
 
     pub(crate) fn cancellation() -> Option<Cancellation> {

@@ -14,7 +14,11 @@ struct Body {
 
 /// Returns the error of a response that is not from a broker.
 pub(crate) fn unexpected(response: &Response) -> Error {
-    Error::Unavailable(format!("the WebSocket handshake failed: HTTP {}", response.status()))
+    Error::Unavailable(format!(
+        "the WebSocket handshake failed: HTTP {}; calls, topics and queues need WebSockets, also \
+         at a proxy",
+        response.status()
+    ))
 }
 
 /// Returns the error of a response, or `None` if that needs more of its body than `received`.

@@ -1,7 +1,7 @@
 //! The public interface of workers, which run a handler for each call.
 
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::stream::PartSender;
 use crate::worker::{Handler, Running, Worker};
 use crate::{Client, DURATION_MAX, Decode, Encode, Error, HandlerError, Headers, Request};
 
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(70);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// The result of a handler of [`Client::serve_mixed`].
 pub enum Response<R, S> {
@@ -30,14 +30,18 @@ pub enum Response<R, S> {
     Stream(S),
 }
 
-/// A running worker. Dropping it closes it in the background.
+/// Stops a worker at once. The future finishes its handlers, or cancels them at the given time.
+pub(crate) type Close = Box<dyn FnOnce(Instant) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
+
+/// A running worker of a service or of a queue. Dropping it closes it in the background.
 #[must_use = "the service stops when it is dropped"]
 pub struct Service(Arc<Shared>);
 
 struct Shared {
-    worker: Arc<Worker>,
+    /// As in [`Parent`].
+    worker_id: usize,
     /// `None` once it is closing.
-    registration: Mutex<Option<Registration>>,
+    close: Mutex<Option<Close>>,
     /// The service can be dropped on a thread that has no runtime.
     runtime: Handle,
     closing: watch::Sender<()>,
@@ -49,14 +53,14 @@ impl Service {
         self.close_within(CLOSE_TIMEOUT).await;
     }
 
-    /// Stops taking calls and finishes those in progress. Cancels the handlers that are still
+    /// Stops taking calls or jobs, and finishes those in progress. Cancels the handlers that are still
     /// running after `limit`, and then waits up to a second for them to end. Their callers get
-    /// [`Error::WorkerLost`].
+    /// [`Error::WorkerLost`], and their jobs return to the queue.
     ///
     /// In one of the service's own handlers it returns at once, and closes in the background.
     pub async fn close_within(self, limit: Duration) {
         if let Some(closing) = self.0.start_closing(limit)
-            && !Parent::belongs_to(self.0.worker.id())
+            && !Parent::belongs_to(self.0.worker_id)
         {
             let _ = closing.await;
         }
@@ -66,8 +70,8 @@ impl Service {
 impl Shared {
     fn start_closing(&self, limit: Duration) -> Option<JoinHandle<()>> {
         let deadline = Instant::now() + limit.min(DURATION_MAX);
-        let registration = self.registration.lock().expect("not poisoned").take()?;
-        let closed = Arc::clone(&self.worker).close(registration, deadline);
+        let close = self.close.lock().expect("not poisoned").take()?;
+        let closed = close(deadline);
         let receiver = self.closing.subscribe();
         Some(self.runtime.spawn(async move {
             closed.await;
@@ -91,8 +95,10 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    fn add(&self, service: Shared) -> Service {
-        let service = Arc::new(service);
+    pub(crate) fn add(&self, worker_id: usize, close: Close) -> Service {
+        let (runtime, closing) = (Handle::current(), self.closing.clone());
+        let service =
+            Arc::new(Shared { worker_id, close: Mutex::new(Some(close)), runtime, closing });
         let mut services = self.all.lock().expect("not poisoned");
         services.retain(|service| service.strong_count() > 0);
         services.push(Arc::downgrade(&service));
@@ -250,9 +256,10 @@ impl Client {
         let worker = Arc::new(Worker::new(service, handler, options));
         let connector = Arc::clone(&self.connector);
         let registration = Registration::start(connector, Arc::clone(&worker)).await?;
-        let registration = Mutex::new(Some(registration));
-        let (runtime, closing) = (Handle::current(), self.services.closing.clone());
-        Ok(self.services.add(Shared { worker, registration, runtime, closing }))
+        let id = worker.id();
+        Ok(self
+            .services
+            .add(id, Box::new(|deadline| Box::pin(worker.close(registration, deadline)))))
     }
 }
 

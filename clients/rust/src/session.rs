@@ -97,7 +97,7 @@ pub(crate) struct State {
     /// No deadline in `pending` is earlier, so one timer serves all calls.
     next_expiry: Option<Instant>,
     waiting_lists: WaitingLists,
-    is_retired: bool,
+    pub(crate) is_retired: bool,
     pub(crate) is_closed: bool,
     pub(crate) is_dropped: bool,
 }
@@ -133,8 +133,7 @@ impl Drop for CancelGuard {
         let Some(pending) = state.pending.remove(&id) else { return };
         state.waiting_lists.on_ended(pending.service);
         if !state.outbox.withdraw(pending.position) && self.is_call {
-            let header = Header { kind: CANCEL, id, ..Header::default() };
-            shared.push(&mut state, Outgoing::data(header, Arc::default()));
+            shared.push(&mut state, Outgoing::empty(CANCEL, id));
         }
     }
 }
@@ -278,7 +277,8 @@ impl Shared {
         self.state.lock().expect("not poisoned")
     }
 
-    fn push(&self, state: &mut State, frame: Outgoing) -> u64 {
+    /// Queues a frame, and returns its position in the outbox.
+    pub(crate) fn push(&self, state: &mut State, frame: Outgoing) -> u64 {
         // The connection's task waits only when it has emptied the outbox.
         if state.outbox.is_empty() {
             self.has_output.notify_one();
@@ -450,7 +450,11 @@ impl State {
             let id = self.next_id();
             self.heartbeat.start_probe(id);
         }
-        if let Some(id) = self.heartbeat.take_ping() {
+        let ping = self.heartbeat.take_ping();
+        if ping.is_some() || !self.outbox.is_empty() || self.is_dropped {
+            self.outbox.release_receipts();
+        }
+        if let Some(id) = ping {
             self.clock.on_request(id, Instant::now());
             batch.push(Outgoing::control(&json!({"op": "ping", "id": id})));
         } else if !self.heartbeat.is_probing() {

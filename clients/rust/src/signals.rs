@@ -49,7 +49,8 @@ impl StopSignals {
 }
 
 impl Client {
-    /// Waits for SIGTERM or SIGINT, and then [closes](crate::Service::close) this client's services.
+    /// Waits for SIGTERM or SIGINT, and then [closes](crate::Service::close) this client's services
+    /// and the workers of its queues.
     /// Meanwhile, SIGTERM is ignored, and SIGINT ends the process at once. After this has returned,
     /// both end it. A signal that is repeated within 0.5 s counts once.
     /// Subscriptions and watches stay open until they are closed or dropped.
@@ -65,7 +66,7 @@ impl Client {
         let stop = STOP.as_ref().map_err(Error::invalid)?;
         let mut signal = stop.waiting.subscribe();
         let _running = stop.running.subscribe();
-        let mut rejection = self.connector.token_rejection.subscribe();
+        let mut rejection = self.connector.token.rejection.subscribe();
         let error = tokio::select! {
             _ = signal.changed() => None,
             _ = rejection.changed() => rejection.borrow().clone(),

@@ -4,7 +4,6 @@
 //! memberships are *inherited*: the broker learns of them as `busy`, and of their end as `credit`.
 
 use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -26,9 +25,9 @@ use crate::{HandlerError, Request, ServeOptions};
 /// The broker's limit.
 const SLOTS_MAX: usize = 65_536;
 /// A handler that computes for longer than this starts as a task, so that it can use other threads.
-const INLINE_POLL_MAX: Duration = Duration::from_micros(200);
+pub(crate) const INLINE_POLL_MAX: Duration = Duration::from_micros(200);
 /// How long closing may exceed its time limit to send the last answers.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A reply, or the reason why there is none.
 type Handled = Result<Content, HandlerError>;
@@ -145,8 +144,6 @@ impl Worker {
         }
     }
 
-    /// Runs code of the application, and turns a panic into an error. The panic hook has already
-    /// printed its location.
     fn enter<T>(
         &self,
         deadline: Instant,
@@ -154,12 +151,7 @@ impl Worker {
         trace: Option<TraceContext>,
         action: impl FnOnce() -> T,
     ) -> Result<T, HandlerError> {
-        let parent = Parent { worker_id: self.id(), deadline, cancellation, trace };
-        parent.scope(|| catch_unwind(AssertUnwindSafe(action))).map_err(|panic| {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-            format!("the handler panicked: {text}").into()
-        })
+        Parent { worker_id: self.id(), deadline: Some(deadline), cancellation, trace }.enter(action)
     }
 }
 

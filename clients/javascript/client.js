@@ -1,20 +1,25 @@
 // A client for queen's calls, topics, queues and jobs. index.d.ts documents the API.
 // This is the entry point for browsers, so it and its imports use no module of Node.js or npm.
 
+import { Brokers } from "./brokers.js";
+import { CallConnection, notify } from "./call_connection.js";
 import { Broadcast, Call, Calls, HandlerScope, MembersPage, Publish, requestBody } from "./calls.js";
-import { Connection } from "./connection.js";
 import { Feed, Subscription } from "./consumers.js";
+import { Credentials } from "./credentials.js";
+import { EphemeralWorker } from "./ephemeral_worker.js";
 import { QueenError, closedError } from "./errors.js";
-import { Http, checkNames, isSegment, segment } from "./http.js";
+import { Isolation } from "./isolation.js";
 import { MemberWatch, toMember } from "./members.js";
-import { BOOLEAN, CALL_OPTIONS, COUNT, DURATION, FUNCTION, OBJECT, STRING, check, checkOptions } from "./options.js";
+import { BOOLEAN, CALL_OPTIONS, COUNT, DURATION, FUNCTION, OBJECT, STRING } from "./options.js";
+import { check, checkNames, checkOptions, isSegment, segment } from "./options.js";
 import { checkReceived } from "./payloads.js";
 import { platform } from "./platform.js";
+import { Requests } from "./requests.js";
 import { Service, isInHandlerOf } from "./service.js";
 import { ephemeralQueues, keyValueStore } from "./stores.js";
 import { StreamRequest } from "./streams.js";
 import { commit, encodePush, encodeTimer, pushOptions, timerOptions, writesOf } from "./transactions.js";
-import { DurableWorker, EphemeralWorker } from "./workers.js";
+import { DurableWorker } from "./workers.js";
 
 export { ApplicationError, GapError, PermanentError, QueenError } from "./errors.js";
 export { Job, Transaction } from "./transactions.js";
@@ -52,6 +57,7 @@ const CLOSE_OPTIONS = { timeoutMs: DURATION };
 const BROADCAST_OPTIONS = { ...CALL_OPTIONS, headers: OBJECT };
 const REQUEST_OPTIONS = { ...BROADCAST_OPTIONS, waitForResponder: BOOLEAN, routingKey: STRING, maxWaitMs: POSITIVE };
 const PUBLISH_OPTIONS = { ...CALL_OPTIONS, ttlMs: DURATION };
+const HTTP_OPTIONS = { query: OBJECT, ...CALL_OPTIONS };
 const START_OPTIONS = { signal: OBJECT, label: JSON_VALUE };
 const SERVE_OPTIONS = {
   ...START_OPTIONS,
@@ -80,7 +86,9 @@ async function closeWith(close, consumers, options = {}) {
 export class Client {
   #connection;
   #calls;
-  #http;
+  #requests;
+  #credentials;
+  #isolation = new Isolation();
   /** Includes those that are closing. */
   #consumers = new Set();
   #isClosing = false;
@@ -95,15 +103,20 @@ export class Client {
     if (urls?.constructor === Object) [urls, options] = [undefined, urls];
     checkOptions(options, CLIENT_OPTIONS);
     if (urls === undefined) [urls, options] = fromEnvironment(options);
-    this.#connection = new Connection(urls, options, (error) => this.#onRejected(error));
+    const { onError } = options;
+    const report = (error) => notify(onError ?? console.error, error);
+    const onRejected = (error) => this.#onRejected(error);
+    const brokers = new Brokers(urls, options.shuffleUrls ?? true);
+    this.#credentials = new Credentials(options, report);
+    this.#connection = new CallConnection(brokers, this.#credentials, { ...options, report, onRejected });
     this.#calls = new Calls(this.#connection);
-    this.#http = new Http(this.#connection, options.tls);
-    this.kv = keyValueStore(this.#http);
-    this.ephemeral = ephemeralQueues(this.#http, this.#startHandler.bind(this, EphemeralWorker, WORK_OPTIONS));
+    this.#requests = new Requests(brokers, this.#credentials, report);
+    this.kv = keyValueStore(this.#requests);
+    this.ephemeral = ephemeralQueues(this.#requests, this.#startHandler.bind(this, EphemeralWorker, WORK_OPTIONS));
   }
 
   setToken(token) {
-    this.#connection.setToken(token);
+    this.#credentials.setToken(token);
   }
 
   request(service, payload, options = {}) {
@@ -175,44 +188,51 @@ export class Client {
   async pushMany(queue, messages, options) {
     if (!messages.every((message) => message?.payload !== undefined)) throw new TypeError("a message needs a payload");
     const items = messages.map(({ payload, ...fields }) => encodePush({ queue, payload, ...pushOptions(fields) }));
-    return items.length ? this.#http.call("POST", "/api/v1/push", { body: { items }, canResend: true }, options) : [];
+    const request = { body: { items }, canResend: true, orderKey: queue };
+    return items.length ? this.#requests.call("POST", "/api/v1/push", request, options) : [];
   }
 
   async configure(queue, fields, options) {
     checkNames({ queue });
-    return this.#http.call("POST", "/api/v1/configure", { body: { queue, options: fields }, canResend: true }, options);
+    return this.#requests.call(
+      "POST",
+      "/api/v1/configure",
+      { body: { queue, options: fields }, canResend: true },
+      options,
+    );
   }
 
   async schedule(queue, payload, { timeoutMs, signal, ...options } = {}) {
     const body = [encodeTimer({ op: "schedule", queue, payload, ...timerOptions(options) })];
-    return (await this.#http.call("POST", "/api/v1/timers", { body }, { timeoutMs, signal })).results[0];
+    return (await this.#requests.call("POST", "/api/v1/timers", { body }, { timeoutMs, signal })).results[0];
   }
 
   async cancelTimer(queue, key, options) {
     // Pauses and quotas do not apply to DELETE, but it cannot take every name.
     if (isSegment(queue) && isSegment(key)) {
-      return (await this.#http.call("DELETE", `/api/v1/timers/${segment(queue)}/${segment(key)}`, {}, options)).ok;
+      return (await this.#requests.call("DELETE", `/api/v1/timers/${segment(queue)}/${segment(key)}`, {}, options)).ok;
     }
     const body = [encodeTimer({ op: "cancelTimer", queue, key })];
-    return (await this.#http.call("POST", "/api/v1/timers", { body }, options)).results[0].ok;
+    return (await this.#requests.call("POST", "/api/v1/timers", { body }, options)).results[0].ok;
   }
 
   async commit(transaction, options = {}) {
     const writes = writesOf(transaction, options);
-    return writes.length ? commit(this.#http, writes, [], options) : true;
+    return writes.length ? commit(this.#requests, writes, [], options) : true;
   }
 
   work(queue, handler, options) {
     return this.#startHandler(DurableWorker, { ...WORK_OPTIONS, leaseMs: COUNT }, queue, handler, options);
   }
 
-  async http(method, path, body, options) {
+  async http(method, path, body, options = {}) {
     if (!path?.startsWith("/")) throw new TypeError('the path must start with "/", as in /api/v1/dlq');
     method = method.toUpperCase();
     if (["GET", "HEAD"].includes(method) && (body ?? null) !== null) throw new TypeError(`${method} takes no body`);
     const canResend = method === "GET" && !/^\/api\/v1(\/ephemeral)?\/pop\b/.test(path);
-    const request = { known: { query: OBJECT }, body, canResend, acceptsText: true };
-    return checkReceived(await this.#http.call(method, path, request, options));
+    checkOptions(options, HTTP_OPTIONS);
+    const request = { ...options, body, canResend, acceptsText: true };
+    return checkReceived(await this.#requests.sendOverHttp(method, path, request));
   }
 
   async run(options = {}) {
@@ -244,7 +264,7 @@ export class Client {
     const { code, message, status } = error;
     // A handshake has no token.
     const isOfToken = (status === 401 || status === 403) && !error.isOfHandshake;
-    const isFinal = isOfToken && !this.#connection.canRenewToken;
+    const isFinal = isOfToken && !this.#credentials.tokens;
     if (!isFinal || !this.#stopRun || this.#isClosing) return;
     const remedy = "restart with a valid token, or use QUEEN_TOKEN_FILE to renew it";
     this.#runError = new QueenError(code, `${message}; ${remedy}`, { status });
@@ -266,7 +286,10 @@ export class Client {
     check("the handler", handler, FUNCTION);
     checkOptions(options, knownOptions);
     if (!options.concurrency) throw new TypeError(CONCURRENCY_REQUIRED);
-    const worker = new Type(this.#connection, name, handler, options, this.#http);
+    const worker = new Type(this.#connection, name, handler, options, {
+      requests: this.#requests,
+      isolation: this.#isolation,
+    });
     const close = await this.#start(worker, options.signal);
     return {
       close: (options) => closeWith(close, [worker], options),
@@ -319,8 +342,9 @@ export class Client {
     const feeds = [...this.#consumers].filter((consumer) => consumer instanceof Feed);
     await Promise.all([closed, ...feeds.map((feed) => feed.close(deadline - performance.now()))]);
     await this.#calls.close(deadline - performance.now());
-    await this.#http.close(deadline - performance.now());
-    await this.#connection.close();
+    await this.#requests.close(deadline - performance.now());
+    this.#credentials.isClosed = true;
+    await Promise.all([this.#connection.close(), this.#requests.connection.close()]);
     this.#closed.resolve();
   }
 }

@@ -1,11 +1,9 @@
 // Keeps a session open while the client has work for it, on whichever broker is available.
 
 import { QueenError, isRefusal } from "./errors.js";
-import { Isolation } from "./isolation.js";
 import { platform } from "./platform.js";
 import { Session } from "./session.js";
 import { Backoff, within } from "./timers.js";
-import { TokenSource } from "./tokens.js";
 
 const CLOSE_STEP_TIMEOUT_MS = 3000;
 // The limit for opening a session starts short, so that the next broker is tried soon.
@@ -15,159 +13,102 @@ const CONNECT_TIMEOUT_MAX_MS = 32_000;
 /** Returns the limit for the next attempt, after one that took `ms`. */
 export const connectTimeoutMs = (ms) => Math.min(Math.max(2 * ms, CONNECT_TIMEOUT_MIN_MS), CONNECT_TIMEOUT_MAX_MS);
 
-function shuffle(items) {
-  for (let index = items.length - 1; index > 0; index--) {
-    const other = Math.floor(Math.random() * (index + 1));
-    [items[index], items[other]] = [items[other], items[index]];
-  }
-}
-
-/** Returns the URLs of a broker and its sessions, the proxy for it, and its position in the list. */
-function toBroker(text, position) {
-  const base = new URL(text);
-  if (/^https?:$/.test(base.protocol)) {
-    const httpUrl = base.origin + base.pathname.replace(/\/$/, "");
-    const url = `${httpUrl.replace("http", "ws")}/api/v1/ephemeral/session`;
-    return { httpUrl, url, proxy: platform.selectProxy(base), position };
-  }
-  throw new TypeError(`expected a URL such as http://127.0.0.1:6632, got "${text}"`);
-}
-
-/** Runs a user's callback later, so that it cannot interrupt the library, and logs its failure. */
-function notify(callback, argument) {
-  if (callback) platform.isolate(() => Promise.resolve(argument).then(callback).catch(console.error));
-}
-
+/**
+ * A subclass reacts to changes in `onOpened(session)`, `onRetired(session, error)`, `onAttemptFailed(error)`
+ * and `onTokenChanged()`.
+ */
 export class Connection {
-  /** The session for new work, if there is one. */
+  /** @type {Session | null} The session for new work, if there is one. */
   session = null;
-  consumers = new Set();
-  /** Why there is no session. */
+  /** @type {Error | null} Why there is no session. */
   lastError = null;
-  /** Called when `session` has become null. */
-  onSessionRetired = null;
-  /** Includes those that are connecting or retired. */
-  #sessions = new Set();
-  /** Calls that wait for a session. */
-  #backlog = [];
-  #backoff = new Backoff();
+  /** @type {any[]} Operations that wait for a session. */
+  backlog = [];
+  backoff = new Backoff();
+  isClosed = false;
+  /** @type {Set<Session>} Includes those that are connecting or retired. */
+  sessions = new Set();
   /** Resolves when the current attempt to connect has ended. */
   #attempt = null;
-  #isClosed = false;
   #index = 0;
   /** Of the last attempt that succeeded or timed out. */
   #connectDurationMs = 0;
-  #settings;
-  /** Set if the application has a callback for tokens. */
-  #tokens = null;
-  #callbacks;
-  #listener = {
-    onPing: () => this.#renewIfDue(),
-    onRetired: (session) => this.#onRetired(session),
-    onClosed: (session, error, unsentCalls) => this.#onClosed(session, error, unsentCalls),
-  };
+  #owner;
 
-  /** `onRejected` receives the error of a broker that rejects the handshake or `connect`. */
-  constructor(urls, { token, tenant, name, tls, shuffleUrls, ...callbacks }, onRejected) {
-    this.brokers = [urls].flat().map(toBroker);
-    if (!this.brokers.length) throw new TypeError("expected at least one URL");
-    if (shuffleUrls ?? true) shuffle(this.brokers);
-    this.httpBrokers = [...this.brokers]; // The first is in use.
-    this.#settings = { tenant: tenant || undefined, name, tls };
-    this.#callbacks = callbacks;
-    this.onRejected = onRejected;
-    this.isolation = new Isolation();
-    if (typeof token !== "function") this.setToken(token);
-    else this.#tokens = new TokenSource(token, (next) => this.setToken(next));
+  /** Without `holdsProcess`, a session keeps Node.js running only while it has operations. */
+  constructor(brokers, credentials, { holdsProcess }) {
+    this.brokers = brokers;
+    this.credentials = credentials;
+    credentials.listeners.push(() => this.onTokenChanged());
+    this.#owner = {
+      holdsProcess,
+      onPing: () => credentials.renewIfDue(),
+      onRetired: (session) => this.#onRetired(session),
+      onClosed: (session, error) => this.#onClosed(session, error),
+    };
   }
 
-  get canRenewToken() {
-    return this.#tokens !== null;
+  /** Whether operations go to `session` at once. */
+  get isReady() {
+    return this.session !== null;
   }
 
-  report(error) {
-    notify(this.#callbacks.onError ?? console.error, error);
+  /** Whether a session is needed even without a backlog. */
+  get hasMembers() {
+    return false;
   }
 
-  setToken(token) {
-    if (/\p{Cc}/u.test(`${token}${this.#settings.tenant}`)) {
-      throw new TypeError("the token and tenant must not contain control characters");
-    }
-    this.#settings = { ...this.#settings, token: token || undefined };
-    if (!token) return;
-    // A retired session needs a valid token until its calls have ended.
-    for (const session of [...this.#sessions].filter((session) => session.isConnected)) {
-      session.execute({ op: "renew", token }).then(
-        () => this.#tokens?.onAccepted(),
-        (error) => {
-          if (error.status) this.#tokens?.onRejected();
-          if (session === this.session) this.report(error);
-        },
-      );
-    }
+  submit(operation) {
+    if (this.isReady) return this.session.submit(operation);
+    this.backlog.push(operation);
+    this.connectIfNeeded();
   }
 
-  /** Calls `send` with the settings, and again if it fails with a token that can be replaced. */
-  async withToken(send) {
-    if (this.#settings.token) this.#renewIfDue();
-    else await this.#tokens?.refresh();
-    const { token } = this.#settings;
-    if (!token && this.#tokens) throw this.#tokens.error;
+  submitBacklog() {
+    if (this.isReady) for (const operation of this.backlog.splice(0)) this.submit(operation);
+  }
+
+  /** Includes those that are retired, which need a valid token until their operations have ended. */
+  connectedSessions() {
+    return [...this.sessions].filter((session) => session.isConnected);
+  }
+
+  /** Sends the current token. */
+  async renew(session) {
+    const { tokens, settings } = this.credentials;
     try {
-      const response = await send(this.#settings);
-      this.#tokens?.onAccepted();
-      return response;
+      await session.execute({ op: "renew", token: settings.token });
+      tokens?.onAccepted();
     } catch (error) {
-      if (error.status !== 401) throw error;
-      if (token === this.#settings.token) this.#tokens?.onRejected();
-      await this.#tokens?.refresh();
-      if (token === this.#settings.token) throw this.#tokens?.error ?? error;
-      return this.withToken(send);
+      if (error.status) tokens?.onRejected();
+      throw error;
     }
-  }
-
-  submit(call) {
-    if (this.session) return this.session.submit(call);
-    this.#backlog.push(call);
-    this.#connectIfNeeded();
-  }
-
-  add(consumer) {
-    this.consumers.add(consumer);
-    if (this.session) consumer.attach(this.session);
-    else this.#connectIfNeeded();
   }
 
   /** Waits until the brokers have received the frames so far, or have failed. */
   async flush() {
-    const sessions = [...this.#sessions].filter((session) => session.isOpen);
+    const sessions = [...this.sessions].filter((session) => session.isOpen);
     const pings = sessions.map((session) => session.execute({ op: "ping" }));
     await within(CLOSE_STEP_TIMEOUT_MS, Promise.allSettled(pings));
   }
 
   async close() {
-    this.#isClosed = true;
-    const sessions = [...this.#sessions];
+    this.isClosed = true;
+    const sessions = [...this.sessions];
     for (const session of sessions) session.retire();
     await within(CLOSE_STEP_TIMEOUT_MS, Promise.all(sessions.map((session) => session.closed)));
     for (const session of sessions) session.abort("the client is closed");
   }
 
-  async #renewIfDue() {
-    if (!this.#tokens?.isDue || this.#isClosed) return;
-    await this.#tokens.refresh();
-    if (this.#tokens.error && !this.#isClosed) this.report(this.#tokens.error);
-  }
-
-  #connectIfNeeded() {
-    if (this.session || this.#attempt || this.#isClosed) return;
-    this.#backlog = this.#backlog.filter((call) => call.isWanted(performance.now()));
-    if (!this.#backlog.length && !this.consumers.size) return;
+  connectIfNeeded() {
+    if (this.session || this.#attempt || this.isClosed) return;
+    this.backlog = this.backlog.filter((operation) => operation.isWanted(performance.now()));
+    if (!this.backlog.length && !this.hasMembers) return;
     // The socket and timers of a session would otherwise keep the context of the first caller.
     const attempt = platform.isolate(() => this.#connect());
     this.#attempt = attempt.then(() => {
       this.#attempt = null;
-      this.#connectIfNeeded();
+      this.connectIfNeeded();
     });
   }
 
@@ -176,11 +117,13 @@ export class Connection {
    * clients with the same list meet there.
    */
   async #connect() {
-    await this.#backoff.wait();
+    const { credentials } = this;
+    const { tokens } = credentials;
+    await this.backoff.wait();
     // The previous token may still be valid, so a slow or failed callback must not prevent its use.
-    if (this.#settings.token) this.#renewIfDue();
-    else if (this.#tokens && !this.#isClosed) await this.#tokens.refresh();
-    if (!this.#settings.token && this.#tokens?.error) return this.#onAttemptFailed(this.#tokens.error);
+    if (credentials.settings.token) credentials.renewIfDue();
+    else if (tokens && !this.isClosed) await tokens.refresh();
+    if (!credentials.settings.token && tokens?.error) return this.#onAttemptFailed(tokens.error);
     const detached = [];
     const error = await this.#tryEachBroker(detached);
     const first = detached.find((opened) => opened?.session.acceptsWork);
@@ -194,36 +137,38 @@ export class Connection {
 
   /** Stores the sessions of detached brokers at their positions, and returns any error to report. */
   async #tryEachBroker(detached) {
+    const { credentials } = this;
+    const { tokens } = credentials;
     let mismatch = null;
     const timeoutMs = connectTimeoutMs(this.#connectDurationMs);
-    for (let remaining = this.brokers.length; remaining > 0 && !this.#isClosed; remaining--) {
-      const settings = this.#settings;
+    for (let remaining = this.brokers.list.length; remaining > 0 && !this.isClosed; remaining--) {
+      const settings = credentials.settings;
       const startedAt = performance.now();
       let session;
       try {
-        session = new Session(this.brokers[this.#index], settings, timeoutMs, this.#listener);
-        this.#sessions.add(session);
+        session = new Session(this.brokers.list[this.#index], settings, timeoutMs, this.#owner);
+        this.sessions.add(session);
         await session.connected;
         this.#connectDurationMs = performance.now() - startedAt;
         if (!session.acceptsWork) throw new QueenError("unavailable", `${session.host} is stopping`);
         if (!session.isDetached) return this.#use(session, settings);
-        detached[this.brokers[this.#index].position] = { session, settings, index: this.#index };
+        detached[this.brokers.list[this.#index].position] = { session, settings, index: this.#index };
         this.#skipBroker();
       } catch (error) {
         session?.retire();
         if (session?.hasTimedOut) this.#connectDurationMs = timeoutMs;
-        const isUnauthorized = error.status === 401 && !error.isOfHandshake && settings === this.#settings;
-        if (isUnauthorized) this.#tokens?.onRejected();
-        if (isUnauthorized && !this.#isClosed) await this.#tokens?.refresh();
+        const isUnauthorized = error.status === 401 && !error.isOfHandshake && settings === credentials.settings;
+        if (isUnauthorized) tokens?.onRejected();
+        if (isUnauthorized && !this.isClosed) await tokens?.refresh();
         // The next attempt has the new token.
-        if (settings !== this.#settings || this.#isClosed) {
-          for (const opened of detached) opened.session.retire();
+        if (settings !== credentials.settings || this.isClosed) {
+          for (const opened of detached) opened?.session.retire();
           return;
         }
         this.#skipBroker();
         // Another URL may work.
         if (error.code === "unsupported_version" || (error.isOfHandshake && isRefusal(error))) mismatch = error;
-        else if (isRefusal(error)) return isUnauthorized ? (this.#tokens?.error ?? error) : error;
+        else if (isRefusal(error)) return isUnauthorized ? (tokens?.error ?? error) : error;
         if (remaining === 1) return mismatch ?? error;
       }
     }
@@ -231,47 +176,36 @@ export class Connection {
 
   #use(session, { token }) {
     this.session = session;
-    // Only a session learns that its broker is stopping or excluded, so HTTP requests follow it.
-    this.httpBrokers = [...this.brokers.slice(this.#index), ...this.brokers.slice(0, this.#index)];
+    this.brokers.onSessionOpened(this.#index);
     this.lastError = null;
-    notify(this.#callbacks.onConnected, session.host);
-    if (token === this.#settings.token) this.#tokens?.onAccepted();
-    else this.setToken(this.#settings.token);
-    for (const consumer of this.consumers) consumer.attach(session);
-    for (const call of this.#backlog.splice(0)) session.submit(call);
+    if (token === this.credentials.settings.token) this.credentials.tokens?.onAccepted();
+    else this.onTokenChanged();
+    this.onOpened(session);
+    this.submitBacklog();
   }
 
   #onAttemptFailed(error) {
-    const consumers = [...this.consumers];
-    const failing = isRefusal(error) ? consumers.filter((consumer) => consumer.starting) : [];
-    for (const consumer of failing) consumer.starting.reject(error);
-    if (isRefusal(error)) this.onRejected(error);
-    const isNew = error.code !== this.lastError?.code;
-    if (isNew && consumers.length > failing.length) this.report(error);
+    this.onAttemptFailed(error);
     this.lastError = error;
   }
 
   #skipBroker() {
-    this.#index = (this.#index + 1) % this.brokers.length;
+    this.#index = (this.#index + 1) % this.brokers.list.length;
   }
 
   #onRetired(session, error) {
     if (session !== this.session) return;
     this.session = null;
-    if (!this.#isClosed) notify(this.#callbacks.onDisconnected, error);
     if (session.hasFailed) this.#skipBroker();
-    for (const consumer of this.consumers) consumer.detach();
-    this.onSessionRetired?.();
-    this.#connectIfNeeded();
+    this.onRetired(session, error);
+    this.connectIfNeeded();
   }
 
-  #onClosed(session, error, unsentCalls) {
-    this.#sessions.delete(session);
-    if (session === this.session) {
-      this.lastError = error;
-      if (this.consumers.size) this.report(error);
-      this.#onRetired(session, error);
-    }
-    for (const call of unsentCalls) this.submit(call);
+  #onClosed(session, error) {
+    // Its operations fail after this, and can look for each other until then.
+    session.closed.then(() => this.sessions.delete(session));
+    if (session === this.session) this.lastError = error;
+    this.#onRetired(session, error);
+    for (const operation of session.takeUnsent()) this.submit(operation);
   }
 }

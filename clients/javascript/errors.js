@@ -41,6 +41,12 @@ brand(GapError, "GapError");
 brand(ApplicationError, "ApplicationError");
 brand(PermanentError, "PermanentError");
 
+/** Returns an error that one operation can change without affecting the others that have failed with it. */
+export const copyError = (error, message = error.message) =>
+  error instanceof QueenError
+    ? new QueenError(error.code, message, { ...error, ...(error.cause && { cause: error.cause }) })
+    : error;
+
 export const closedError = () => new QueenError("closed", "the client or service is closed");
 
 export const handlerError = (name, text, cause) =>

@@ -6,7 +6,8 @@ import { platform } from "./platform.js";
 export const [CALL, REPLY, ERROR, FAILURE] = [1, 2, 3, 4];
 export const [END, CANCEL, RECIPIENTS, CREDIT] = [5, 6, 7, 8];
 export const [PUBLISH, MESSAGE, GAP] = [9, 10, 11];
-export const [JSON_FLAG, WAIT, BROADCAST, PART, TTL, OPTIONS] = [1, 2, 4, 8, 16, 64];
+export const [REQUEST, RESPONSE, RECEIPT, CANCEL_REQUEST] = [12, 13, 14, 15];
+export const [JSON_FLAG, WAIT, BROADCAST, PART, TTL, OPTIONS, NEEDS_RECEIPT] = [1, 2, 4, 8, 16, 64, 128];
 /** `headers` is JSON or empty, and `payload` is JSON or a `Uint8Array`. */
 export const EMPTY_BODY = { flags: 0, headers: "", payload: "" };
 /** Frames that are ready together share a message of up to this size. */

@@ -222,7 +222,7 @@ export class Transaction {
   cancelTimer(queue: string, key: string): void;
 }
 
-/** A plain object, which a test can write as a literal. */
+/** It has only these own properties, so a test can write one as a literal. */
 export interface EphemeralJob<T = unknown> {
   readonly payload: T;
   readonly partition: string;

@@ -47,6 +47,10 @@ class Socket extends WebSocket {
   get bytesRead() {
     return this.#stream?.bytesRead;
   }
+
+  unref() {
+    this.#stream.unref();
+  }
 }
 
 /** `signal` closes the connections. The error of a failure to connect has `isUnsent`. */

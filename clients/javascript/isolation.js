@@ -10,6 +10,12 @@ export class Isolation {
   /** Of the suspects whose handler has not ended. */
   #crashCounts = new Map();
 
+  /** Like `enter`, for a job that is no suspect. Returns false if it would have to wait. */
+  tryEnter(job) {
+    if (!this.suspects.size) this.#running.add(job);
+    return !this.suspects.size;
+  }
+
   /** Returns true once the job may start, or false once `givesUp()`. Call `leave` in either case. */
   async enter(job, givesUp, isSuspect = false) {
     if (isSuspect) this.suspects.add(job);
@@ -31,7 +37,7 @@ export class Isolation {
   }
 
   leave(job) {
-    this.#crashCounts.delete(job);
+    if (this.#crashCounts.size) this.#crashCounts.delete(job);
     this.stopWaitingFor(job);
   }
 

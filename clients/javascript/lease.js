@@ -5,6 +5,7 @@ import { QueenError } from "./errors.js";
 import { clampMs } from "./timers.js";
 
 /** @typedef {{ partitionId: string, offset: number }} Message */
+/** @typedef {import("./cancellation.js").Cancellation} Cancellation */
 
 /** It is extended until its batches have ended. */
 export class Lease {
@@ -14,7 +15,7 @@ export class Lease {
   #keeper = null;
   /** @type {Record<string, number> | null} By partition id. */
   #firstOffsets = null;
-  /** @type {Map<Message, AbortController>} */
+  /** @type {Map<Message, Cancellation>} */
   #watchers = new Map();
 
   /**
@@ -45,12 +46,12 @@ export class Lease {
   }
 
   /**
-   * Aborts `controller` at a renewal that does not hold the message.
+   * Aborts `cancellation` at a renewal that does not hold the message.
    * @param {Message} message
-   * @param {AbortController} controller
+   * @param {Cancellation} cancellation
    */
-  watch(message, controller) {
-    this.#watchers.set(message, controller);
+  watch(message, cancellation) {
+    this.#watchers.set(message, cancellation);
   }
 
   /** Must precede the ack of the message, which a renewal cannot tell from a loss. @param {Message} message */
@@ -66,8 +67,8 @@ export class Lease {
     const known = this.#firstOffsets ?? partitions;
     const entries = Object.entries(partitions).map(([id, offset]) => [id, Math.max(offset, known[id] ?? Infinity)]);
     this.#firstOffsets = Object.fromEntries(entries);
-    for (const [message, controller] of this.#watchers) {
-      if (!this.holds(message)) controller.abort(new QueenError("cancelled", "the lease of the job is lost"));
+    for (const [message, cancellation] of this.#watchers) {
+      if (!this.holds(message)) cancellation.abort(new QueenError("cancelled", "the lease of the job is lost"));
     }
   }
 }

@@ -4,9 +4,9 @@
 // Each lock has a random owner, by which the broker recognizes a repeated request.
 
 import { QueenError } from "./errors.js";
-import { isTransient } from "./http.js";
 import { runLockBlock } from "./lock_blocks.js";
 import { randomId } from "./platform.js";
+import { isTransient } from "./request.js";
 import { backoffMs, sleep, within } from "./timers.js";
 import { commit, writesOf } from "./transactions.js";
 
@@ -17,7 +17,7 @@ const RENEWALS_PER_TTL = 3;
 /** @typedef {{ token: number, slot: number, guard: object, already?: boolean }} Grant */
 
 export class LockHolder {
-  #http;
+  #requests;
   #name;
   #ttlSeconds;
   #waitMs;
@@ -34,12 +34,12 @@ export class LockHolder {
   #ended = new AbortController();
 
   /**
-   * @param {import("./http.js").Http} http
+   * @param {import("./requests.js").Requests} requests
    * @param {string} name
    * @param {import("queen-rpc").LockOptions} options
    */
-  constructor(http, name, { ttlMs, waitMs, limit, timeoutMs }) {
-    this.#http = http;
+  constructor(requests, name, { ttlMs, waitMs, limit, timeoutMs }) {
+    this.#requests = requests;
     this.#name = name;
     this.#ttlSeconds = Math.ceil((ttlMs ?? TTL_MS) / 1000);
     this.#waitMs = waitMs ?? 0;
@@ -74,7 +74,7 @@ export class LockHolder {
     } finally {
       this.#isLost();
       this.#ended.abort();
-      this.#http.finishBeforeClose(released);
+      this.#requests.finishBeforeClose(released);
       if (hasStarted) await within(this.#timeoutMs, released);
     }
     this.#throwIfLost();
@@ -111,7 +111,7 @@ export class LockHolder {
       return this.#commit(writes, { ...guard, expect: version }, { timeoutMs: deadline - performance.now(), signal });
     };
     const options = { timeoutMs: deadline - performance.now(), signal, onGuardFailed };
-    return commit(this.#http, [{ op: "kv", operation: guard }, ...writes], [], options);
+    return commit(this.#requests, [{ op: "kv", operation: guard }, ...writes], [], options);
   }
 
   #isLost() {
@@ -137,7 +137,7 @@ export class LockHolder {
     await acquired.then(() => this.#hold()).catch(() => {});
     await this.#release().catch(({ code, message }) => {
       const problem = `cannot release the lock "${this.#name}", which expires within ${this.#ttlSeconds} s`;
-      this.#http.connection.report(new QueenError(code, `${problem}: ${message}`));
+      this.#requests.report(new QueenError(code, `${problem}: ${message}`));
     });
   }
 
@@ -237,7 +237,7 @@ export class LockHolder {
   /** @param {string} op @param {number} timeoutMs @param {object} fields */
   async #send(op, timeoutMs, fields, history = {}) {
     const body = [{ op, name: this.#name, owner: this.#owner, ...fields }];
-    const request = { body, canResend: true, history };
-    return (await this.#http.call("POST", "/api/v1/locks", request, { timeoutMs })).results[0];
+    const request = { body, canResend: true, history, isRenewal: op === "renew" };
+    return (await this.#requests.call("POST", "/api/v1/locks", request, { timeoutMs })).results[0];
   }
 }

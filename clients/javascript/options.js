@@ -27,3 +27,16 @@ export function checkOptions(options, known) {
     if ((options[name] ?? null) !== null) check(name, options[name], type);
   }
 }
+
+/** Checks the names and keys of a body, by parameter. An object such as a `Date` is sent as its `toJSON`. */
+export function checkNames(names) {
+  for (const parameter in names) check(parameter, names[parameter]?.toJSON?.() ?? names[parameter], STRING);
+}
+
+/** A `URL` removes dot segments from its path, even if they are percent-encoded. */
+export const isSegment = (name) => typeof name === "string" && !/^\.{0,2}$/.test(name);
+
+export function segment(name) {
+  if (isSegment(name)) return encodeURIComponent(name);
+  throw new TypeError('queue must be a string other than "", "." and ".."');
+}

@@ -38,6 +38,7 @@ function checkSent(value) {
   }
 }
 
+/** @param {unknown} value */
 export function toJson(value = null) {
   // This comes first because it detects cycles.
   const json = JSON.stringify(value);

@@ -13,7 +13,7 @@ export const platform = {
   /** A browser shows a page neither the pings of RFC 6455 nor the progress of a message. */
   isBrowser: true,
   /** Returns the URL of the proxy for a broker, if the library has to use one itself. */
-  selectProxy: () => undefined,
+  selectProxy: (_url) => undefined,
   openSocket: (url) => Object.assign(new WebSocket(url), { binaryType: "arraybuffer" }),
   /** Returns a function like `fetchText`, which follows no redirect. */
   createFetch: () => fetchText,

@@ -2,7 +2,7 @@
 
 import { BrokerClock } from "./broker_clock.js";
 import { QueenError, brokerError, tooLargeError } from "./errors.js";
-import { CANCEL, FrameJoiner, FrameWriter, readFrames } from "./frames.js";
+import { CANCEL, CANCEL_REQUEST, EMPTY_BODY, FrameJoiner, FrameWriter, readFrames } from "./frames.js";
 import { parseJson } from "./payloads.js";
 import { platform } from "./platform.js";
 import { fetchRefusal, handshakeError } from "./refusal.js";
@@ -55,7 +55,7 @@ export class Session {
   #outbox = [];
   #dataFrames = new FrameWriter(() => this.#sendData());
   #lastId = 0;
-  #listener;
+  #owner;
   #proxy;
   #socket;
   #timer;
@@ -76,10 +76,10 @@ export class Session {
   #probe = null;
   #idleTicks = 0;
 
-  /** `listener` has `onPing`, `onRetired` and `onClosed`. */
-  constructor({ url, proxy }, { token, tenant, name, tls }, timeoutMs, listener) {
+  /** `owner` has `holdsProcess`, `onPing`, `onRetired` and `onClosed`. */
+  constructor({ url, proxy }, { token, tenant, name, tls }, timeoutMs, owner) {
     this.host = new URL(url).host;
-    this.#listener = listener;
+    this.#owner = owner;
     this.#connectTicks = Math.ceil(timeoutMs / TICK_MS);
     this.#proxy = proxy;
     this.#socket = platform.openSocket(url, { tenant, tls, proxy, timeoutMs });
@@ -106,11 +106,12 @@ export class Session {
         this.#isConnected = true;
         this.isDetached = detached;
         this.#dataFrames.maxMessageBytes = maxMessageBytes;
+        if (!owner.holdsProcess) this.#socket.unref?.();
+        this.#releaseProcessIfIdle();
       },
       async (error) => {
-        const refusal =
-          isRefusalHidden && !this.hasTimedOut && !this.#isRetired && (await fetchRefusal(url, timeoutMs));
-        throw refusal || connectError(this.host, error);
+        const needsCause = isRefusalHidden && !this.hasTimedOut && !this.#isRetired;
+        throw needsCause ? await fetchRefusal(url, timeoutMs, error) : connectError(this.host, error);
       },
     );
   }
@@ -132,6 +133,7 @@ export class Session {
     if (this.#isClosed) throw new QueenError("unavailable", `not connected to ${this.host}`);
     this.#flush();
     this.writeControl({ ...frame, id });
+    this.#timer.ref?.();
     return this.#resultOf(id);
   }
 
@@ -149,8 +151,19 @@ export class Session {
   /** Writes `call` with the next batch, unless it has ended by then. */
   submit(call) {
     this.#idleTicks = 0;
+    this.#timer.ref?.();
     if (this.#outbox.push(call) === BATCH_FRAMES) this.#flush();
     else this.#scheduleFlush();
+  }
+
+  /** Removes and returns the calls that have not been written. */
+  takeUnsent() {
+    return this.#outbox.splice(0);
+  }
+
+  /** Returns those whose outcome is awaited. */
+  operations() {
+    return [...this.#pending.values()];
   }
 
   /** Returns the id of the new member. */
@@ -169,6 +182,7 @@ export class Session {
   forget(id) {
     this.#pending.delete(id);
     if (this.#isRetired) this.#scheduleFlush();
+    this.#releaseProcessIfIdle();
   }
 
   /** Throws a `QueenError` if the frame is too large, for which the broker would disconnect. */
@@ -183,15 +197,20 @@ export class Session {
   writeData(type, id, member, value, name, body, options) {
     this.#dataFrames.write(type, id, member, value, name, body, options);
     // Cancels stay together, or calls that wait on the broker would take the slots of the first.
-    if (this.#dataFrames.count >= BATCH_FRAMES && type !== CANCEL) this.#sendData();
+    if (this.#dataFrames.count >= BATCH_FRAMES && type !== CANCEL && type !== CANCEL_REQUEST) this.#sendData();
     else this.#scheduleFlush();
+  }
+
+  /** Adds an empty frame to the next message, or sends it with the next ping. */
+  deferData(type, id) {
+    this.#dataFrames.write(type, id, 0, 0, "", EMPTY_BODY);
   }
 
   /** Closes the session once its calls and handlers have ended. */
   retire() {
     if (this.#isRetired) return;
     this.#isRetired = true;
-    this.#listener.onRetired(this);
+    this.#owner.onRetired(this);
     if (this.#isConnected) this.#scheduleFlush();
     else this.abort("cancelled");
   }
@@ -211,8 +230,15 @@ export class Session {
   #scheduledFlush = () => {
     this.#flush();
     this.#isFlushScheduled = false;
+    if (this.#outbox.length && this.isOpen && !this.#probe && !this.#bufferTimer) this.#scheduleFlush();
     if (this.#isRetired && !this.#isInUse() && this.isOpen) this.#socket.close(1000);
+    this.#releaseProcessIfIdle();
   };
+
+  /** The timer stands in for the socket, because its reference is cheaper to change. */
+  #releaseProcessIfIdle() {
+    if (!this.#owner.holdsProcess && !this.#pending.size && !this.#outbox.length) this.#timer.unref?.();
+  }
 
   #isInUse() {
     return this.#pending.size > 0 || this.#members.size > 0;
@@ -227,24 +253,27 @@ export class Session {
 
   #writeCalls() {
     const now = performance.now();
+    const rejected = [];
     let count = 0;
     for (; count < this.#outbox.length && this.#socket.bufferedAmount <= BUFFERED_BYTES_MAX; count++) {
-      if (this.#outbox[count].isWanted(now)) this.#writeCall(this.#outbox[count], now);
+      if (this.#outbox[count].isWanted(now)) this.#writeCall(this.#outbox[count], now, rejected);
     }
     this.#outbox.splice(0, count);
-    if (!this.#outbox.length) return;
+    // A failure can submit other calls, so it must not happen in that loop.
+    for (const { call, error } of rejected) call.fail(error);
+    if (!this.#outbox.length || this.#bufferTimer || this.#socket.bufferedAmount <= BUFFERED_BYTES_MAX) return;
     this.#bufferTimer = setTimeout(() => {
       this.#bufferTimer = null;
       this.#scheduleFlush();
     }, BUFFER_POLL_MS);
   }
 
-  #writeCall(call, now) {
+  #writeCall(call, now, rejected) {
     call.id = this.#nextId();
     try {
       call.write(this, now);
     } catch (error) {
-      return call.fail(error);
+      return rejected.push({ call, error });
     }
     call.session = this;
     this.#pending.set(call.id, call);
@@ -291,7 +320,7 @@ export class Session {
       case "ended":
         return this.#members.get(frame.member)?.onEnded(brokerError(frame));
       case "ping":
-        this.#listener.onPing();
+        this.#owner.onPing();
         return this.writeControl({ op: "ping" });
       case "reconnect":
         this.hasFailed = true;
@@ -322,7 +351,8 @@ export class Session {
     const now = performance.now();
     if (now - this.#pingedAt < PING_INTERVAL_MS) return;
     this.#pingedAt = now;
-    this.#listener.onPing();
+    this.#owner.onPing();
+    this.#sendData();
     this.writeControl({ op: "ping", id: this.#nextId() });
   }
 
@@ -350,7 +380,7 @@ export class Session {
     if (this.#socket.terminate) this.#socket.terminate();
     else this.#socket.close();
     const error = this.#closeError(reason);
-    this.#listener.onClosed(this, error, this.#outbox.splice(0));
+    this.#owner.onClosed(this, error);
     for (const operation of this.#pending.values()) operation.fail(error);
     for (const member of this.#members.values()) member.onLost(error);
     this.#closed.resolve();
@@ -363,6 +393,6 @@ export class Session {
     if (rejection?.code) return handshakeError(rejection);
     const route = this.#proxy ? `, through the proxy ${this.#proxy.host}` : "";
     const message = `cannot connect to ${host}: ${rejection?.error ?? reason}${route}`;
-    return new QueenError("unavailable", message);
+    return new QueenError("unavailable", message, rejection && { isUpgradeRefused: true });
   }
 }

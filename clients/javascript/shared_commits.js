@@ -14,7 +14,7 @@ const WRITE_CHARACTERS_MAX = 128 * 1024;
 
 /**
  * @typedef {{ op: string, queue?: string, key?: string }} Write
- * @typedef {{ isAcked: boolean, unknown?: Error }} Outcome `unknown` is as in the `history` of `Http.send`.
+ * @typedef {{ isAcked: boolean, unknown?: Error }} Outcome `unknown` is as in the `history` of a request.
  * @typedef {(writes: Write[], acks: object[]) => Promise<Outcome>} Attempt
  */
 

@@ -2,20 +2,31 @@
 
 import { ephemeralAck } from "./acks.js";
 import { QueenError } from "./errors.js";
-import { checkNames, segment } from "./http.js";
 import { LockHolder } from "./locks.js";
-import { BOOLEAN, CALL_OPTIONS, COUNT, DURATION, FUNCTION, STRING, check, checkOptions } from "./options.js";
+import { BOOLEAN, CALL_OPTIONS, COUNT, DURATION, FUNCTION, STRING } from "./options.js";
+import { check, checkNames, checkOptions, segment } from "./options.js";
 import { checkReceived } from "./payloads.js";
 import { encodeKv, encodeTtl, incrOptions, keyOptions, versionOptions } from "./transactions.js";
 
-const POP_OPTIONS = { group: STRING, partition: STRING, batch: COUNT, autoAck: BOOLEAN, waitMs: DURATION };
+const PUSH_OPTIONS = { partition: STRING, ttlMs: DURATION, ...CALL_OPTIONS };
+const POP_OPTIONS = {
+  group: STRING,
+  partition: STRING,
+  batch: COUNT,
+  autoAck: BOOLEAN,
+  waitMs: DURATION,
+  ...CALL_OPTIONS,
+};
+const ACK_OPTIONS = { group: STRING, status: STRING, ...CALL_OPTIONS };
+const QUEUES_OPTIONS = { prefix: STRING, after: STRING, limit: COUNT, ...CALL_OPTIONS };
+const DEPTH_OPTIONS = { group: STRING, ...CALL_OPTIONS };
 const LIST_OPTIONS = { ...CALL_OPTIONS, after: STRING, pageSize: COUNT };
 const LOCK_OPTIONS = { ...CALL_OPTIONS, ttlMs: DURATION, waitMs: DURATION, limit: COUNT };
 const INCR_FAILURES = { type: "its value is not a number", limit: "JavaScript cannot represent the sum" };
 
-export function keyValueStore(http) {
+export function keyValueStore(requests) {
   const send = async (operation, options, request) =>
-    (await http.call("POST", "/api/v1/kv", { body: [operation], ...request }, options)).results[0];
+    (await requests.call("POST", "/api/v1/kv", { body: [operation], ...request }, options)).results[0];
   const read = (operation, options) => send(operation, options, { canResend: true, read: operation });
   async function write(fields, checkFields, { timeoutMs, signal, ...options } = {}) {
     checkNames({ namespace: fields.namespace, key: fields.key });
@@ -58,45 +69,49 @@ export function keyValueStore(http) {
       checkNames({ name });
       check("the callback", callback, FUNCTION);
       checkOptions(options, LOCK_OPTIONS);
-      return new LockHolder(http, name, options).run(callback, options.signal);
+      return new LockHolder(requests, name, options).run(callback, options.signal);
     },
   };
 }
 
-export function ephemeralQueues(http, work) {
-  async function call(method, route, request, options) {
-    if (request.body) checkNames({ queue: request.body.queue });
-    return http.call(method, `/api/v1/ephemeral/${route}`, request, options);
+export function ephemeralQueues(requests, work) {
+  function post(path, body, known, options, canResend = false) {
+    checkNames({ queue: body.queue });
+    return requests.call("POST", path, { known, body, canResend }, options);
   }
-  function get(route, known, options, queue) {
-    const { waitMs, timeoutMs, signal, ...parameters } = options ?? {};
-    const query = { ...parameters, queue };
-    return call("GET", route, { known, query, canResend: route !== "pop" }, options);
-  }
-  async function pushMany(queue, payloads, options = {}) {
-    const messages = payloads.map((payload = null) => ({ payload }));
+  const read = (path, query, known, options) => requests.call("GET", path, { known, query, canResend: true }, options);
+  function push(queue, messages, options = {}) {
     const body = { queue, messages, partition: options.partition, ttlMs: encodeTtl(options.ttlMs) };
-    return call("POST", "push", { known: { partition: STRING, ttlMs: DURATION }, body }, options);
+    checkNames({ queue });
+    return requests.call("POST", "/api/v1/ephemeral/push", { known: PUSH_OPTIONS, body, orderKey: queue }, options);
   }
   return {
     work,
-    pushMany,
-    push: (queue, payload, options) => pushMany(queue, [payload], options),
-    async pop(queue, options) {
+    push: async (queue, payload = null, options) => await push(queue, [{ payload }], options),
+    async pushMany(queue, payloads, options) {
+      const messages = payloads.map((payload = null) => ({ payload }));
+      return await push(queue, messages, options);
+    },
+    async pop(queue, options = {}) {
       // A query takes a value of any type as text.
       if ((queue ?? null) === null) throw new TypeError("queue must be a string");
-      return checkReceived(await get("pop", POP_OPTIONS, options, queue)).messages;
+      const { group, partition, batch, autoAck, waitMs } = options ?? {};
+      const request = { known: POP_OPTIONS, query: { queue, group, partition, batch, autoAck }, waitMs };
+      return checkReceived(await requests.call("GET", "/api/v1/ephemeral/pop", request, options)).messages;
     },
     async ack(queue, messages, options = {}) {
       const acks = messages.map((message) => ephemeralAck(message, options.status ?? "completed"));
-      const body = { queue, group: options.group, acks };
-      return (await call("POST", "ack", { known: { group: STRING, status: STRING }, body }, options)).results;
+      return (await post("/api/v1/ephemeral/ack", { queue, group: options.group, acks }, ACK_OPTIONS, options)).results;
     },
-    configure: (queue, queueOptions, options) =>
-      call("POST", "configure", { body: { queue, options: queueOptions }, canResend: true }, options),
-    reset: (queue, options) => call("POST", "reset", { body: { queue } }, options),
-    delete: async (queue, options) => call("DELETE", `queue/${segment(queue)}`, {}, options),
-    queues: (options) => get("queues", { prefix: STRING, after: STRING, limit: COUNT }, options),
-    depth: async (queue, options) => get(`queues/${segment(queue)}/depth`, { group: STRING }, options),
+    configure: async (queue, fields, options) =>
+      post("/api/v1/ephemeral/configure", { queue, options: fields }, CALL_OPTIONS, options, true),
+    reset: async (queue, options) => post("/api/v1/ephemeral/reset", { queue }, CALL_OPTIONS, options),
+    delete: async (queue, options) => requests.call("DELETE", `/api/v1/ephemeral/queue/${segment(queue)}`, {}, options),
+    async queues(options) {
+      const { prefix, after, limit } = options ?? {};
+      return read("/api/v1/ephemeral/queues", { prefix, after, limit }, QUEUES_OPTIONS, options);
+    },
+    depth: async (queue, options) =>
+      read(`/api/v1/ephemeral/queues/${segment(queue)}/depth`, { group: options?.group }, DEPTH_OPTIONS, options),
   };
 }

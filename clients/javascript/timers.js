@@ -45,6 +45,10 @@ export class Backoff {
     return (this.#delayMs * (1 + Math.random())) / 2;
   }
 
+  reset() {
+    this.#lastAt = -Infinity;
+  }
+
   wait() {
     const delayMs = this.nextMs();
     // Browsers slow down the timers of hidden pages, even those of zero length.
@@ -77,7 +81,7 @@ export class Deadlines extends IndexedSet {
   #timerAt = Infinity;
   #onExpired;
 
-  /** `onExpired` must delete its argument. */
+  /** `onExpired` must delete its argument, or `update` it. */
   constructor(onExpired) {
     super();
     this.#onExpired = onExpired;
@@ -86,6 +90,11 @@ export class Deadlines extends IndexedSet {
   add(item) {
     super.add(item);
     this.#expireAt(item.deadline);
+  }
+
+  update(item, deadline) {
+    item.deadline = deadline;
+    this.#expireAt(deadline);
   }
 
   #expireAt(time) {

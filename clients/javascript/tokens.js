@@ -23,7 +23,7 @@ function lifetimeMs(token) {
 
 /** Has no timer, because those of a hidden page are throttled. Pings and HTTP requests drive it. */
 export class TokenSource {
-  /** Why the last call of the callback has failed, if it has. */
+  /** @type {Error | null} Why the last call of the callback has failed, if it has. */
   error = null;
   #dueAt = 0;
   /** Calls of the callback since a broker last accepted a token. */
@@ -39,6 +39,10 @@ export class TokenSource {
 
   get isDue() {
     return !this.#refreshing && Date.now() >= this.#dueAt;
+  }
+
+  get isRefreshing() {
+    return this.#refreshing !== null;
   }
 
   /** Resolves when the callback, if it is due or running, has ended. Never rejects. */

@@ -2,9 +2,8 @@
 
 import { brand } from "./brands.js";
 import { QueenError } from "./errors.js";
-import { checkNames } from "./http.js";
 import { checkOutsideLocks, nextNumber } from "./lock_blocks.js";
-import { CALL_OPTIONS, DURATION, NUMBER, STRING, check, checkOptions } from "./options.js";
+import { CALL_OPTIONS, DURATION, NUMBER, STRING, check, checkNames, checkOptions } from "./options.js";
 import { toJson } from "./payloads.js";
 import { randomId } from "./platform.js";
 
@@ -95,7 +94,7 @@ export function writesOf(transaction, options) {
  * Returns false if a once marker existed, and throws for any other rollback.
  * With `onGuardFailed`, the first write is the guard of a lock, and that function handles its failure.
  */
-export async function commit(http, writes, acks, { history = {}, onGuardFailed, ...options }) {
+export async function commit(requests, writes, acks, { history = {}, onGuardFailed, ...options }) {
   const select = (...ops) => writes.filter(({ op }) => ops.includes(op));
   const items = select("push").map(encodePush);
   const markers = select("once").map(encodeKv);
@@ -104,7 +103,7 @@ export async function commit(http, writes, acks, { history = {}, onGuardFailed, 
   const kv = [...markers, ...select(...KV_WRITES, "putIfVersion", "kv").map(encodeKvInCommit)];
   const body = { operations, kv, timers: select("schedule", "cancelTimer").map(encodeTimer) };
   const canResend = markers.length > 0;
-  const result = await http.send("POST", "/api/v1/transaction", { body, canResend, history, ...options });
+  const result = await requests.send("POST", "/api/v1/transaction", { body, canResend, history, ...options });
   if (result.success) return true;
   // `failedIndex` counts the acks and the pushed items before the KV operations.
   const kvIndex = result.reason === "kv_precondition" ? result.failedIndex - acks.length - items.length : -1;

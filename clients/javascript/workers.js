@@ -1,22 +1,23 @@
 // Runs a handler for each job of a queue. docs/reference/libraries.md#workers has the rules.
 // A *failure* is the fields of a negative ack.
 
-import { SharedAcks, ephemeralAck } from "./acks.js";
+import { SharedAcks } from "./acks.js";
+import { Cancellation } from "./cancellation.js";
 import { ApplicationError, PermanentError, QueenError, closedError } from "./errors.js";
-import { RequestLimit, isOutage, segment } from "./http.js";
 import { Lease } from "./lease.js";
+import { segment } from "./options.js";
 import { checkReceived } from "./payloads.js";
 import { platform } from "./platform.js";
+import { isOutage, withQuery } from "./request.js";
+import { RequestLimit } from "./request_limit.js";
 import { describe, nameHandler } from "./service.js";
 import { SharedCommits } from "./shared_commits.js";
 import { discardStream, isStream } from "./streams.js";
 import { backoffMs, sleep, waitWhile, within } from "./timers.js";
 import { Job, commit } from "./transactions.js";
 
-const POLL_MS = 5000;
-// The jobs in the response to an aborted pop would stay leased, so it gets this long to arrive.
-const STOP_GRACE_MS = 250;
-// Each request in progress needs a connection. Fewer would slow the commits to a distant broker.
+export const POLL_MS = 5000;
+// Limits the requests that wait for the database. Fewer would slow the commits to a distant broker.
 const REQUESTS_MAX = 64;
 const RELEASE_TIMEOUT_MS = 1000;
 // A partition gives up its slot after this time, so that it cannot starve others.
@@ -33,10 +34,8 @@ const SUSPECT_EXPIRED_LEASES = 2;
 const CANCEL_TIMEOUT_MS = 1000;
 // A longer `setTimeout` would fire at once.
 const TIMER_MAX_MS = 2 ** 31 - 1;
-// An ephemeral worker remembers this many completed jobs, for redeliveries that wait behind other partitions.
-const COMPLETED_IDS_MIN = 1000;
 const ERROR_LENGTH_MAX = 1000;
-const RETRY = { status: "retry" };
+export const RETRY = { status: "retry" };
 
 function isTemporary(error) {
   if ([401, 429, 503].includes(error.status)) return !error.permanent;
@@ -50,8 +49,8 @@ const delaysStart = (error) =>
 const describeJob = ({ key, partition, attempt }) => `job "${key}" (partition "${partition}", attempt ${attempt})`;
 
 /** Subclasses define `popTarget(slots)`, `dispatch(messages)` and `release(message)`. */
-class Worker {
-  /** Those in use. Each has a `message`, the `controller` of its job, and `freed`, which `free` resolves. */
+export class Worker {
+  /** Those in use. Each has a `message`, the `cancellation` of its job, and `freed`, which `free` resolves. */
   slots = new Set();
   /** Since the last job that succeeded. */
   failures = 0;
@@ -65,9 +64,14 @@ class Worker {
   /** The last problem of each request that is being repeated. */
   #problems = new Map();
 
-  constructor(connection, queue, handler, options, http) {
-    Object.assign(this, { connection, http, queue, handler, options: { ...options }, fields: { queue } });
-    this.isolation = connection.isolation;
+  constructor(connection, queue, handler, options, { requests, isolation }) {
+    this.connection = connection;
+    this.requests = requests;
+    this.isolation = isolation;
+    this.queue = queue;
+    this.handler = handler;
+    this.options = { ...options };
+    this.fields = { queue };
     nameHandler(this);
   }
 
@@ -80,7 +84,7 @@ class Worker {
 
   abort(reason) {
     this.isStopping = true;
-    within(STOP_GRACE_MS, this.popping).then(() => this.#pops.abort(reason));
+    this.#pops.abort(reason);
   }
 
   async close(timeoutMs) {
@@ -91,9 +95,9 @@ class Worker {
     await within(timeoutMs, Promise.all([...this.slots].map(({ freed }) => freed)));
     if (this.slots.size) this.report("closed", `close timed out; unfinished jobs: ${this.slots.size}`);
     this.#isClosed = true;
-    for (const { controller } of this.slots) controller.abort(closedError());
+    for (const { cancellation } of this.slots) cancellation.abort(closedError());
     // A handler that ignores its timeout keeps its lease, which gives the process time to exit.
-    const cancelled = [...this.slots].filter(({ controller }) => controller.signal.reason.code !== "timeout");
+    const cancelled = [...this.slots].filter(({ cancellation }) => cancellation.reason.code !== "timeout");
     // A slot whose job has finished and is being acked must release only the batch that the response may bring.
     const releases = cancelled.map(({ isAcking, freed, message }) => (isAcking ? freed : this.release(message)));
     await within(RELEASE_TIMEOUT_MS, Promise.allSettled(releases));
@@ -102,7 +106,12 @@ class Worker {
 
   /** Resolves after the last pop, once every remaining handler is cancelled. */
   waitForActiveHandlers() {
-    return this.popping.then(() => waitWhile(() => [...this.slots].some((slot) => !slot.controller.signal.aborted)));
+    return this.popping.then(() => waitWhile(() => [...this.slots].some((slot) => !slot.cancellation.reason)));
+  }
+
+  /** Whether an ack may take further jobs. */
+  mayPop() {
+    return !this.isStopping && !this.isolation.suspects.size;
   }
 
   async #keepPopping(firstPop) {
@@ -120,14 +129,14 @@ class Worker {
   }
 
   async #pop(waitMs, isRepeated) {
-    const { path, query } = this.popTarget(this.options.concurrency - this.slots.size);
-    return (await this.send("GET", path, { query, waitMs, isRepeated, signal: this.#pops.signal }))?.messages ?? [];
+    const path = this.popTarget(this.options.concurrency - this.slots.size);
+    return (await this.send("GET", path, { waitMs, isRepeated, signal: this.#pops.signal }))?.messages ?? [];
   }
 
-  /** Like `Http.send`, without a time limit. A problem is reported once for all requests that it delays. */
-  send(method, path, { isRepeated = isTemporary, limit = this.#requestLimit, ...options }) {
+  /** Like `Requests.send`, without a time limit. A problem is reported once for all requests that it delays. */
+  send(method, path, { isRepeated = isTemporary, ...options }) {
     const shouldRetry = (error) => {
-      const isRejected = error.status === 401 && !this.connection.canRenewToken;
+      const isRejected = error.status === 401 && !this.connection.credentials.tokens;
       if (isRejected) this.connection.onRejected(error);
       if (this.#isClosed || (isRejected && this.isStopping) || !isRepeated(error)) return false;
       const problem = isOutage(error) ? "outage" : error.code;
@@ -136,14 +145,15 @@ class Worker {
       this.#problems.set(options, problem);
       return true;
     };
-    const response = this.http.send(method, path, { ...options, limit, canResend: true, shouldRetry });
-    return response.finally(() => this.#problems.delete(options));
+    if (!options.isRenewal) options.limit = this.#requestLimit;
+    const onEnded = () => this.#problems.delete(options);
+    return this.requests.send(method, path, { ...options, canResend: true, shouldRetry, onEnded });
   }
 
   /** Calls `run` with a new slot, which is free again when that has ended. */
   occupy(message, run) {
     const { promise, resolve: free } = Promise.withResolvers();
-    const slot = { message, controller: new AbortController(), isAcking: false, free };
+    const slot = { message, cancellation: new Cancellation(), isAcking: false, free };
     slot.freed = promise.then(() => {
       this.slots.delete(slot);
       this.#onSlotFreed?.();
@@ -157,21 +167,21 @@ class Worker {
    * Returns the job's failure, if any. It waits even for a cancelled handler, which thus cannot overlap
    * the job's next attempt. `isInHandlerOf` looks for this name.
    */
-  runQueenHandler = async (job, controller) => {
-    const stopTimers = this.#startTimers(job, controller);
+  runQueenHandler = async (job, cancellation) => {
+    const stopTimers = this.#startTimers(job, cancellation);
     try {
-      job.signal.throwIfAborted();
+      cancellation.throwIfAborted();
       checkReceived(job.payload);
       const result = await platform.isolate(() => this.handler.call(undefined, job));
       if (isStream(result)) await discardStream(result);
-      job.signal.throwIfAborted();
+      cancellation.throwIfAborted();
       if (result instanceof ApplicationError || result instanceof PermanentError) throw result;
       if (isStream(result)) throw new TypeError("the handler of a job must not be a generator");
       stopTimers();
     } catch (error) {
       stopTimers();
-      const { aborted, reason } = job.signal;
-      if (aborted) return reason.code === "timeout" ? this.reportFailure(job, reason) : RETRY;
+      const { reason } = cancellation;
+      if (reason) return reason.code === "timeout" ? this.reportFailure(job, reason) : RETRY;
       if (!(error instanceof QueenError && error.read && isTemporary(error))) return this.reportFailure(job, error);
       // A failed KV read is no fault of the job, which is released once keys can be read again.
       const isRepeated = (next) => isTemporary(next) && !this.isStopping;
@@ -181,24 +191,27 @@ class Worker {
   };
 
   /** Cancels a handler at its timeout, and reports one that then does not end. Returns a function that stops this. */
-  #startTimers(job, controller) {
+  #startTimers(job, cancellation) {
     const { timeoutMs } = this.options;
-    const onTimeout = () => controller.abort(new QueenError("timeout", `the handler timed out after ${timeoutMs} ms`));
-    const onNotStopped = () => {
-      const { code, message } = job.signal.reason;
-      this.report(code, `${message}, but ${describeJob(job)} has not stopped; it keeps its slot until it does`);
-      this.isolation.stopWaitingFor(job);
-    };
+    const onTimeout = () =>
+      cancellation.abort(new QueenError("timeout", `the handler timed out after ${timeoutMs} ms`));
     let timer = timeoutMs && setTimeout(onTimeout, Math.min(timeoutMs, TIMER_MAX_MS));
-    const onAbort = () => {
+    cancellation.onAbort = () => {
       clearTimeout(timer);
-      timer = setTimeout(onNotStopped, this.#isClosed ? 0 : CANCEL_TIMEOUT_MS);
+      timer = setTimeout(
+        () => this.#reportNotStopped(job, cancellation.reason),
+        this.#isClosed ? 0 : CANCEL_TIMEOUT_MS,
+      );
     };
-    job.signal.addEventListener("abort", onAbort);
     return () => {
-      clearTimeout(timer);
-      job.signal.removeEventListener("abort", onAbort);
+      if (timer) clearTimeout(timer);
+      cancellation.onAbort = null;
     };
+  }
+
+  #reportNotStopped(job, { code, message }) {
+    this.report(code, `${message}, but ${describeJob(job)} has not stopped; it keeps its slot until it does`);
+    this.isolation.stopWaitingFor(job);
   }
 
   /** Returns the failure, with its text in a form that the broker can store. */
@@ -215,61 +228,6 @@ class Worker {
   }
 }
 
-/** A lease cannot be extended, so a message can be delivered again while its job runs, or after it has ended. */
-export class EphemeralWorker extends Worker {
-  #acks = new SharedAcks((acks) => this.#sendAcks(acks));
-  /** By id, each message whose job has not ended, with the `attempts` of its newest delivery. */
-  #running = new Map();
-  #completed = new Set();
-  // A new iterator would have to skip the deleted ids each time.
-  #oldestCompleted = this.#completed.values();
-  // Each slot can complete one job while an ack is in flight, and another during the pop that crosses it.
-  #completedMax = COMPLETED_IDS_MIN + 2 * this.options.concurrency;
-
-  popTarget(batch) {
-    return { path: "/api/v1/ephemeral/pop", query: { queue: this.queue, group: this.options.group, batch } };
-  }
-
-  dispatch(messages) {
-    for (const message of messages) {
-      if (this.#completed.has(message.id)) this.occupy(message, () => this.release(message));
-      else if (this.#running.has(message.id)) this.#running.get(message.id).attempts = message.attempts;
-      else this.occupy(message, ({ controller }) => this.#runJob(message, controller));
-    }
-  }
-
-  /** Acks a message as failed, unless its job has completed. Resolves to whether the lease was lost. */
-  release(message) {
-    return this.#acks.send(ephemeralAck(message, this.#completed.has(message.id) ? "completed" : "failed"));
-  }
-
-  async #runJob(message, controller) {
-    const { payload, partition, id, attempts } = message;
-    const job = { payload, partition, key: id, attempt: attempts, signal: controller.signal };
-    this.#running.set(id, message);
-    const mayStart = await this.isolation.enter(job, () => this.isStopping);
-    const failure = mayStart ? await this.runQueenHandler(job, controller) : RETRY;
-    this.isolation.leave(job);
-    // This precedes the ack, because the retry of a failure can arrive before the ack's response.
-    this.#running.delete(id);
-    this.failures = failure ? this.failures + 1 : 0;
-    // Without dead letters, only completing a job ends its retries.
-    if (!failure || failure.status === "dlq") this.#completed.add(id);
-    if (this.#completed.size > this.#completedMax) this.#completed.delete(this.#oldestCompleted.next().value);
-    // `close` releases the jobs that it cancels.
-    if (job.signal.reason?.code === "closed") return;
-    const isLost = await this.release(message);
-    if (isLost) this.report("cancelled", `lost the lease of job ${id}; raise the queue's leaseSeconds`);
-  }
-
-  async #sendAcks(acks) {
-    const body = { queue: this.queue, group: this.options.group, acks };
-    const history = {};
-    const { results } = await this.send("POST", "/api/v1/ephemeral/ack", { body, history });
-    return results.map(({ outcome }) => outcome === "unknown" && !history.unknown);
-  }
-}
-
 const toAck = ({ transactionId, partitionId, leaseId, consumerGroup }) => ({
   transactionId,
   partitionId,
@@ -280,8 +238,6 @@ const toAck = ({ transactionId, partitionId, leaseId, consumerGroup }) => ({
 /** The messages that a pop has taken from one partition are a batch, which runs in order in one slot. */
 export class DurableWorker extends Worker {
   #leaseSeconds = Math.ceil((this.options.leaseMs ?? 30_000) / 1000);
-  // Lease extensions do not wait behind slow commits.
-  #extensionLimit = new RequestLimit(REQUESTS_MAX);
   // Failures are sent alone, because the broker treats several in one request as a failed batch.
   #completions = new SharedAcks((completions) => this.#sendCompletions(completions));
   #commits = new SharedCommits((writes, acks) => this.#attemptCommit(writes, acks));
@@ -289,7 +245,7 @@ export class DurableWorker extends Worker {
 
   popTarget(partitions) {
     const query = { ...this.#query, subscriptionMode: "all", partitions };
-    return { path: `/api/v1/pop/queue/${segment(this.queue)}`, query };
+    return withQuery(`/api/v1/pop/queue/${segment(this.queue)}`, query);
   }
 
   dispatch(messages) {
@@ -324,8 +280,6 @@ export class DurableWorker extends Worker {
    * Resolves to whether the broker has accepted that.
    */
   async release(message, failure = RETRY) {
-    // This worker's last pop would receive them again.
-    if (this.isStopping) await this.popping;
     const ack = { ...toAck(message), ...failure };
     // The broker counts a message that is returned on its own towards `maxDeliveries`.
     if (failure === RETRY) return (await this.#ack(ack, ack))[0].success;
@@ -348,7 +302,7 @@ export class DurableWorker extends Worker {
 
   /** Only the broker knows when a lease is lost, because leases can outlast an outage. */
   async #keepLease(lease, signal) {
-    const options = { signal, limit: this.#extensionLimit, isRepeated: () => true };
+    const options = { signal, isRenewal: true, isRepeated: () => true };
     while (await this.#extend(lease, {}, options)) await sleep((1000 * this.#leaseSeconds) / 3, [signal]);
   }
 
@@ -367,12 +321,12 @@ export class DurableWorker extends Worker {
     for (const [index, message] of messages.entries()) {
       const release = (failure) => this.#releaseAll(messages.slice(index), lease, failure);
       slot.message = message;
-      slot.controller = new AbortController();
+      slot.cancellation = new Cancellation();
       if (this.isStopping || !continues || !lease.holds(message)) return release(RETRY);
       const { data, partition, transactionId: key, producerSub: subject } = message;
       // The broker counts the deliveries of only the first.
       const { deliveryAttempt: attempt = 1, expiredLeases = 0 } = message === messages[0] ? message : {};
-      const job = new Job(data, { partition, key, attempt, subject, signal: slot.controller.signal });
+      const job = new Job(data, { partition, key, attempt, subject, signal: slot.cancellation.signal });
       const failure = await this.#attempt(job, slot, lease, expiredLeases).finally(() => this.isolation.leave(job));
       if (job.signal.reason?.code === "cancelled") this.#reportLostLease(key);
       if (failure) return release(failure);
@@ -389,7 +343,7 @@ export class DurableWorker extends Worker {
   }
 
   /** Returns the job's failure, if any. A suspect runs alone. Meanwhile, other jobs are left to other clients. */
-  async #attempt(job, { message, controller }, lease, expiredLeases) {
+  async #attempt(job, { message, cancellation }, lease, expiredLeases) {
     const isSuspect = expiredLeases >= SUSPECT_EXPIRED_LEASES;
     if (isSuspect) this.report("worker_lost", `${describeJob(job)} must run alone: its lease has expired repeatedly`);
     else if (this.isolation.suspects.size) return RETRY;
@@ -398,8 +352,8 @@ export class DurableWorker extends Worker {
     // A crash cannot be reported afterwards, so it is counted in advance.
     if (isSuspect) await this.#setExpiredLeases(message, lease, this.isolation.countCrash(job, expiredLeases));
     if (!lease.holds(message)) return RETRY;
-    lease.watch(message, controller);
-    const failure = await this.runQueenHandler(job, controller);
+    lease.watch(message, cancellation);
+    const failure = await this.runQueenHandler(job, cancellation);
     lease.unwatch(message);
     Object.freeze(job.writes);
     if (isSuspect) await this.#setExpiredLeases(message, lease, 0);
@@ -440,11 +394,10 @@ export class DurableWorker extends Worker {
 
   /**
    * Takes each `ack` with `isLast`, whether it ends its batch. The request also pops a batch for each of those slots.
-   * Resolves to `isAcked` and `nextBatch` for each, with `unknown` as in the `history` of `Http.send`.
+   * Resolves to `isAcked` and `nextBatch` for each, with `unknown` as in the `history` of a request.
    */
   async #sendCompletions(completions) {
-    const mayPop = !this.isStopping && !this.isolation.suspects.size;
-    const partitions = mayPop ? completions.filter(({ isLast }) => isLast).length : 0;
+    const partitions = this.mayPop() ? completions.filter(({ isLast }) => isLast).length : 0;
     const request = { body: { acknowledgments: completions.map(({ ack }) => ack) }, history: {} };
     const query = { ...this.#query, partitions };
     // It gets the time of a pop, because the jobs in an unread response would stay leased.

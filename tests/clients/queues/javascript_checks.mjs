@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
+import { execFileSync } from "node:child_process";
 import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { getEventListeners, once } from "node:events";
 import { cpSync, createReadStream, readFileSync } from "node:fs";
@@ -11,6 +12,8 @@ import { connect } from "node:net";
 import { dirname, join } from "node:path";
 import { pipeline } from "node:stream";
 import { setTimeout as sleep } from "node:timers/promises";
+import { WebSocketServer } from "ws";
+import { FrameWriter, JSON_FLAG, REQUEST, RESPONSE, readFrames } from "../../../clients/javascript/frames.js";
 import { Client, GapError, Job, QueenError, Transaction } from "../../../clients/javascript/index.js";
 
 const [url, secureUrl, certificate, prefix] = process.argv.slice(2);
@@ -25,7 +28,149 @@ async function listen(server) {
   return `127.0.0.1:${server.address().port}`;
 }
 
+/** Runs a module that has a `client`, and returns its output. This process reads no input meanwhile. */
+function runBlocking(code) {
+  const library = JSON.stringify(new URL("../../../clients/javascript/index.js", import.meta.url));
+  const script = `import { Client } from ${library}; const client = new Client("${url}"); ${code}`;
+  return execFileSync(process.execPath, ["--input-type=module", "--eval", script], { encoding: "utf8" });
+}
+
+/** Returns the URL of a broker whose response to each request is the status and body from `respond(body, socket)`. */
+async function scriptedBroker(respond) {
+  const server = createServer();
+  new WebSocketServer({ server }).on("connection", (socket) =>
+    socket.on("message", (data, isBinary) => {
+      if (!isBinary)
+        return socket.send(JSON.stringify([{ ...JSON.parse(data), op: "result", status: 200, maxMessageBytes: 1e6 }]));
+      const writer = new FrameWriter(() => writer.send((bytes) => socket.send(bytes)));
+      readFrames(data, (frame) => {
+        if (frame.type !== REQUEST || socket.readyState !== socket.OPEN) return;
+        const [status, body] = respond(JSON.parse(frame.payloadText()), socket);
+        writer.write(RESPONSE, frame.id, 0, status, "", {
+          flags: JSON_FLAG,
+          headers: "",
+          payload: JSON.stringify(body),
+        });
+      });
+      if (writer.count) writer.send((bytes) => socket.send(bytes));
+    }),
+  );
+  return `http://${await listen(server)}`;
+}
+
+const range = (length) => Array.from({ length }, (_, number) => number);
+const payloadsAndAttempts = (messages) => messages.map(({ payload, attempts }) => [payload, attempts]);
+
 const checks = {
+  async onlyRequestsInProgressKeepTheProcessRunning(client, queue) {
+    const output = runBlocking(`
+      await client.ephemeral.push("${queue}", 1, { timeoutMs: 600_000 });
+      await client.ephemeral.pop("${queue}.empty", { waitMs: 50, timeoutMs: 600_000 });
+      await new Promise(setImmediate);
+      console.log(process.getActiveResourcesInfo().filter((name) => /TCP|Timeout/.test(name)).join());
+      client.ephemeral.push("${queue}", 2, { timeoutMs: 600_000 }).then(({ pushed }) => console.log(pushed));`);
+    assert.equal(output, "\n1\n");
+    assert.equal((await client.ephemeral.depth(queue, LONG)).pending, 2);
+  },
+
+  async pushesKeepTheirOrderThroughRejectionsWhileOtherQueuesContinue() {
+    const [stored, attempts] = [{ limited: [], other: [] }, new Map()];
+    const target = await scriptedBroker(({ queue, messages: [{ payload }] }) => {
+      attempts.set(payload, (attempts.get(payload) ?? 0) + 1);
+      const hasRecovered = stored.limited.length || (payload === 0 && attempts.get(0) > 3 && stored.other.length);
+      if (queue === "limited" && !hasRecovered) return [429, { code: "rate_limited", error: "slow down" }];
+      return [201, { pushed: stored[queue].push(payload) }];
+    });
+    await using client = new Client(target);
+    const pushes = range(300).map((number) => client.ephemeral.push("limited", number, LONG));
+    await client.ephemeral.push("other", "passes", LONG);
+    await Promise.all([...pushes, client.ephemeral.push("limited", 300, LONG)]);
+    assert.deepEqual(stored.limited, range(301));
+  },
+
+  async durablePushesKeepTheirOrderWhenSessionsAreLost() {
+    const [stored, losses] = [new Set(), [200, 70, 70, 70]];
+    const target = await scriptedBroker(({ items: [{ payload }] }, socket) => {
+      if (payload !== losses.at(-1)) stored.add(payload);
+      else {
+        losses.pop();
+        socket.terminate();
+      }
+      return [201, [{ status: "queued" }]];
+    });
+    await using client = new Client(target);
+    await Promise.all(range(300).map((number) => client.push("q", number, LONG)));
+    assert.deepEqual([[...stored], losses], [range(300), []]);
+  },
+
+  async requestThatMeetsAnExpiredTokenIsRepeatedInAnotherSession() {
+    const sockets = new Set();
+    const expired = [401, { code: "unauthorized", error: "token has expired" }];
+    const target = await scriptedBroker((_body, socket) =>
+      sockets.add(socket).size === 2 ? [201, { pushed: 1 }] : expired,
+    );
+    await using client = new Client(target, { token: () => "token" });
+    assert.deepEqual(await client.ephemeral.push("q", 1, LONG), { pushed: 1 });
+    sockets.add(null);
+    await assert.rejects(client.ephemeral.push("q", 1, LONG), { code: "unauthorized" });
+  },
+
+  async abortedPopReturnsTheMessageThatIsOnItsWay(client, name) {
+    for (const autoAck of [false, true]) {
+      const [queue, controller] = [`${name}.${autoAck}`, new AbortController()];
+      await client.ephemeral.configure(queue, { leaseSeconds: 3600 }, LONG);
+      const pop = client.ephemeral.pop(queue, { autoAck, waitMs: 300_000, signal: controller.signal });
+      await until(async () => (await client.ephemeral.depth(queue, LONG)).waiting);
+      runBlocking(`await client.ephemeral.push("${queue}", "crossing", { timeoutMs: 600_000 });`);
+      controller.abort();
+      await assert.rejects(pop, { name: "AbortError" });
+      const messages = await client.ephemeral.pop(queue, { ...LONG, waitMs: 20_000 });
+      assert.deepEqual(payloadsAndAttempts(messages), [["crossing", 1]]);
+    }
+  },
+
+  async closingWorkerReturnsTheMessageThatItsLastAckHasPopped(client, queue) {
+    await client.ephemeral.configure(queue, { leaseSeconds: 3600 }, LONG);
+    await client.ephemeral.pushMany(queue, ["first", "second"], LONG);
+    const [handled, started] = [[], Promise.withResolvers()];
+    const handler = ({ payload }) => started.resolve(handled.push(payload));
+    const worker = await client.ephemeral.work(queue, handler, { concurrency: 1 });
+    await started.promise;
+    // The ack is written during these steps, and no response is read.
+    for (let step = 0; step < 10; step++) await new Promise(process.nextTick);
+    await worker.close(LONG);
+    assert.deepEqual(handled, ["first"]);
+    const messages = await client.ephemeral.pop(queue, { ...LONG, batch: 2, waitMs: 20_000 });
+    assert.deepEqual(payloadsAndAttempts(messages), [["second", 1]]);
+  },
+
+  async signalOfAnEphemeralJobIsCopiedAndAbortedEvenIfReadLate(_client, queue) {
+    const codes = [];
+    const client = new Client(url, { onError: ({ code }) => codes.push(code) });
+    const copied = Promise.withResolvers();
+    async function handler(job) {
+      await until(() => codes.includes("timeout"));
+      copied.resolve({ ...job });
+    }
+    await client.ephemeral.configure(queue, { retryLimit: 1 }, LONG);
+    await client.ephemeral.push(queue, 1, LONG);
+    await client.ephemeral.work(queue, handler, { concurrency: 1, timeoutMs: 1 });
+    const { signal, ...fields } = await copied.promise;
+    assert.equal(signal.reason.code, "timeout");
+    assert.deepEqual(Object.keys(fields), ["payload", "partition", "key", "attempt"]);
+    await client.close();
+  },
+
+  async requestsThatFailTogetherHaveTheirOwnErrors() {
+    const server = createServer((_request, response) => response.writeHead(403).end('{"code":"no","error":"refused"}'));
+    const client = new Client(`http://${await listen(server)}`);
+    const requests = [client.kv.get("a", "b", LONG), client.kv.delete("a", "b", LONG)];
+    const [read, write] = await Promise.all(requests.map((request) => request.catch((error) => error)));
+    // A job that fails with the error of a read spends no retry.
+    assert.deepEqual([read.code, read.read.op, write.code, write.read], ["no", "get", "no", undefined]);
+    await client.close();
+  },
+
   async requestsUseTheTlsOptionsAndTheProxy(_client, queue) {
     const tunnels = new Set();
     const proxy = createServer().on("connect", ({ url: target, headers }, socket) => {
@@ -39,14 +184,19 @@ const checks = {
       process.env.all_proxy = variable;
       for (const target of [url, secureUrl]) {
         const client = new Client(target, { tls });
-        await client.ephemeral.push(queue, 1, LONG);
+        for (const send of [
+          () => client.ephemeral.push(queue, 1, LONG),
+          () => client.http("GET", "/livez", null, LONG),
+        ]) {
+          await send();
+          assert.equal(tunnels.delete(new URL(target).host), Boolean(variable));
+        }
         await client.close();
-        assert.equal(tunnels.delete(new URL(target).host), Boolean(variable));
       }
     }
   },
 
-  async requestsAvoidHttp2(_client, queue) {
+  async requestsAvoidHttp2() {
     const [cert, key] = [certificate, join(dirname(certificate), "key")].map((path) => readFileSync(path));
     const versions = [];
     const server = createSecureServer({ cert, key, allowHTTP1: true }, ({ httpVersion }, response) => {
@@ -54,7 +204,7 @@ const checks = {
       response.writeHead(201, { "content-type": "application/json" }).end('{"pushed":1}');
     });
     const client = new Client(`https://${await listen(server)}`, { tls: { ca: cert, servername: "queen.test" } });
-    await client.ephemeral.push(queue, 1, LONG);
+    await client.http("POST", "/", null, LONG);
     await client.close();
     assert.deepEqual(versions, ["1.1"]);
   },

@@ -1,0 +1,270 @@
+// @ts-check
+// Sends requests on a session of their own, so that a large one cannot delay calls.
+// See "Requests" in docs/reference/sessions.md.
+
+import { Connection } from "./connection.js";
+import { QueenError, copyError } from "./errors.js";
+import { CANCEL_REQUEST, EMPTY_BODY, JSON_FLAG, NEEDS_RECEIPT, RECEIPT, REQUEST, RESPONSE } from "./frames.js";
+import { PushOrder } from "./push_order.js";
+import { Request, decodeResponse, isOutage } from "./request.js";
+import { clampMs } from "./timers.js";
+
+// The broker keeps a response until its receipt, so that of a larger one does not wait for another frame.
+const DEFERRED_RECEIPT_BYTES_MAX = 64 * 1024;
+// Every broker may have the same outage, so a session on which other requests succeed is kept for this long.
+const SESSION_TIME_MIN_MS = 5000;
+// A stopping broker ends its waiting pops within this time. Others are then cancelled.
+const POP_HANDOVER_MS = 500;
+const WEBSOCKET_REMEDY = "queues need WebSockets, so any proxy before the broker must forward them";
+
+/** @typedef {import("./session.js").Session} Session */
+
+let lastNumber = 0;
+
+/** Keeps the order of writes from one session to the next. */
+export class RequestConnection extends Connection {
+  /** @type {Set<unknown>} No request is sent until these writes of earlier sessions and renewals are answered. */
+  #awaited = new Set();
+  #openedAt = 0;
+  pushOrder = new PushOrder(this);
+  #hasSucceeded = false;
+
+  /**
+   * @param {import("./brokers.js").Brokers} brokers
+   * @param {import("./credentials.js").Credentials} credentials
+   */
+  constructor(brokers, credentials) {
+    super(brokers, credentials, { holdsProcess: false });
+  }
+
+  get isReady() {
+    return this.session !== null && !this.#awaited.size;
+  }
+
+  /**
+   * Removes and returns the unsent requests that match.
+   * @param {(request: SessionRequest) => boolean} matches
+   */
+  withdraw(matches) {
+    /** @type {SessionRequest[]} */
+    const unsent = [...(this.session?.takeUnsent() ?? []), ...this.backlog.splice(0)];
+    for (const request of unsent) if (!matches(request)) this.submit(request);
+    return unsent.filter(matches);
+  }
+
+  /** @param {unknown} operation */
+  onAnswered(operation) {
+    if (this.#awaited.size && this.#awaited.delete(operation)) this.submitBacklog();
+  }
+
+  /** @param {Session} session */
+  onSuccess(session) {
+    if (this.#hasSucceeded || session !== this.session) return;
+    this.#hasSucceeded = true;
+    this.backoff.reset();
+  }
+
+  /** Moves to the next broker, if there is one. @param {Session} session */
+  onOutage(session) {
+    if (session !== this.session || this.brokers.list.length === 1) return;
+    if (this.#hasSucceeded && performance.now() - this.#openedAt < SESSION_TIME_MIN_MS) return;
+    session.hasFailed = true;
+    session.retire();
+  }
+
+  onOpened() {
+    this.#openedAt = performance.now();
+    this.#hasSucceeded = false;
+  }
+
+  /** @param {Session} session */
+  onRetired(session) {
+    this.backlog = session.takeUnsent().concat(this.backlog);
+    const requests = session.operations().filter((operation) => operation instanceof SessionRequest);
+    for (const request of requests) if (request.method !== "GET") this.#awaited.add(request);
+    const pops = requests.filter((request) => request.waitMs);
+    if (pops.length) setTimeout(() => pops.map((pop) => pop.leave(session)), POP_HANDOVER_MS).unref?.();
+  }
+
+  /** As over HTTP, no request that starts after a change of the token may run with the previous one. */
+  onTokenChanged() {
+    const { session } = this;
+    if (!this.credentials.settings.token) return session?.retire();
+    for (const other of this.connectedSessions()) {
+      // The next session reports a rejection, or accepts a token for another tenant.
+      const renewal = this.renew(other).catch(() => other.retire());
+      if (other !== session) continue;
+      this.#awaited.add(renewal);
+      renewal.then(() => this.onAnswered(renewal));
+    }
+  }
+
+  /** @param {Error & { isUpgradeRefused?: boolean }} error */
+  onAttemptFailed(error) {
+    const message = error.isUpgradeRefused ? `${error.message}; ${WEBSOCKET_REMEDY}` : error.message;
+    for (const request of [...this.backlog]) {
+      if (request.index >= 0) request.continuesAfter(copyError(error, message), 0);
+    }
+  }
+}
+
+export class SessionRequest extends Request {
+  number = ++lastNumber;
+  /** @type {Session | null} Set while a broker has the request. */
+  session = null;
+  id = 0;
+  #hasReplacedToken = false;
+  #sentAt = 0;
+  /** Whether this is a pop that has left a session, and waits for the next. */
+  #isMoving = false;
+
+  send() {
+    this.requests.connection.submit(this);
+  }
+
+  holdBack() {
+    return this.requests.connection.pushOrder.hold(this);
+  }
+
+  /** @param {number} delayMs */
+  repeatAfter(delayMs) {
+    if (this.options.orderKey !== undefined) this.requests.connection.pushOrder.block(this);
+    super.repeatAfter(delayMs);
+  }
+
+  repeat() {
+    if (this.holdBack()) this.requests.connection.pushOrder.unblock(this);
+    else super.repeat();
+  }
+
+  onEnded() {
+    this.requests.connection.pushOrder.unblock(this);
+    super.onEnded();
+  }
+
+  /** @param {number} now */
+  isWanted(now) {
+    return this.index >= 0 && now < this.deadline;
+  }
+
+  /**
+   * @param {Session} session
+   * @param {number} now
+   */
+  write(session, now) {
+    if (this.#isMoving) {
+      this.#isMoving = false;
+      this.waitMs = clampMs(this.deadline - now);
+      this.requests.setDeadline(this, this.endsAt);
+    }
+    const body = { flags: 0, headers: "", payload: this.payload };
+    session.writeData(REQUEST, this.id, 0, 0, `${this.method} ${this.target()}`, body);
+    this.#sentAt = now;
+    this.startAttemptTimer(now);
+  }
+
+  /** @param {any} frame */
+  onData(frame) {
+    const { session } = this;
+    if (frame.type !== RESPONSE || !session) return;
+    let body;
+    try {
+      body = decodeResponse(frame.value, frame.payloadText(), Boolean(frame.flags & JSON_FLAG));
+    } catch (error) {
+      if (error instanceof QueenError) return this.#onError(session, error);
+      throw error;
+    }
+    if (frame.flags & NEEDS_RECEIPT) this.#confirm(session, body, frame.end - frame.payloadStart);
+    else if (this.waitMs && !session.acceptsWork) return this.#move();
+    this.requests.connection.onSuccess(session);
+    this.#detach();
+    this.complete(body);
+    this.requests.connection.onAnswered(this);
+  }
+
+  /** The session has ended, or the request is too large for it. @param {Error} error */
+  fail(error) {
+    this.#onError(this.session, copyError(error));
+  }
+
+  cancel() {
+    this.#sendCancel();
+    this.#detach();
+    this.requests.connection.onAnswered(this);
+  }
+
+  onTimeout() {
+    const { session, requests } = this;
+    if (this.#isMoving) return this.complete({ messages: [] });
+    if (!session) return this.onFailure(this.limitError() || this.#unsentError());
+    this.#sendCancel();
+    requests.connection.onOutage(session);
+    this.#detach();
+    this.onFailure(this.attemptTimedOut(session.host));
+    requests.connection.onAnswered(this);
+  }
+
+  /** Moves a pop that still waits on a retired session. @param {Session} session */
+  leave(session) {
+    if (session !== this.session) return;
+    this.#sendCancel();
+    this.#move();
+  }
+
+  /**
+   * @param {Session} session
+   * @param {{ messages: unknown[] }} body
+   * @param {number} bytes
+   */
+  #confirm(session, body, bytes) {
+    if (this.options.takesMessages?.() === false) {
+      body.messages = [];
+      this.#sendCancel();
+    } else if (bytes > DEFERRED_RECEIPT_BYTES_MAX) {
+      session.writeData(RECEIPT, this.id, 0, 0, "", EMPTY_BODY);
+    } else {
+      session.deferData(RECEIPT, this.id);
+    }
+  }
+
+  /** Waits for the rest of the time on the next session. */
+  #move() {
+    this.#detach();
+    this.#isMoving = true;
+    this.requests.setDeadline(this, Math.min(this.#sentAt + this.waitMs, this.endsAt));
+    this.send();
+  }
+
+  /**
+   * @param {Session | null} session
+   * @param {import("./request.js").Failure} error
+   */
+  #onError(session, error) {
+    const { connection } = this.requests;
+    // The next session gets a new token, or fails with the same error.
+    const replacesToken = error.status === 401 && connection.credentials.tokens !== null && !this.#hasReplacedToken;
+    this.#hasReplacedToken = replacesToken;
+    if (session && isOutage(error)) connection.onOutage(session);
+    if (replacesToken) session?.retire();
+    this.#detach();
+    if (replacesToken) this.repeatAfter(0);
+    else this.onFailure(error);
+    // This comes last, so that a repeat precedes the requests that have waited for this one.
+    connection.onAnswered(this);
+  }
+
+  #unsentError() {
+    const { credentials, lastError } = this.requests.connection;
+    const reason = lastError?.message ?? "timed out";
+    return credentials.pendingTokenError() || this.lastError || new QueenError("unavailable", `not sent: ${reason}`);
+  }
+
+  #sendCancel() {
+    this.session?.writeData(CANCEL_REQUEST, this.id, 0, 0, "", EMPTY_BODY);
+  }
+
+  #detach() {
+    this.session?.forget(this.id);
+    this.session = null;
+  }
+}

@@ -5,8 +5,8 @@ from math import ceil, inf
 from struct import Struct
 from time import monotonic
 
-from ._http import name_text
 from ._protocol import clamp
+from ._request import name_text
 
 ROUTING_KEY_BYTES_MAX = 255
 # The wait limit, and the length of the key.

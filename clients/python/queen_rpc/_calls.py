@@ -1,6 +1,6 @@
 """Requests, publishes and listings, from their start to the result or the timeout.
 
-A call is in `Connection.outbox` until a session can take it, and then in `Session.calls` until the
+A call is in `Channel.outbox` until a session can take it, and then in `Session.calls` until the
 broker has ended it. After a transient rejection, it is submitted again, in the case of
 `overloaded` from a waiting list. It can be running only while its `session` is set.
 """
@@ -12,6 +12,7 @@ from functools import lru_cache
 from math import ceil
 from time import monotonic
 
+from ._channel import Channel
 from ._protocol import (
     BROADCAST,
     CALL,
@@ -33,7 +34,9 @@ from ._protocol import (
     encode,
     encode_body,
     fail,
+    log,
 )
+from ._refusal import HandshakeError
 from ._timers import DeadlineTimer, backoff_s
 from ._waiting_lists import WaitingLists
 
@@ -145,14 +148,13 @@ class Call:
             fail(self.result, self.late_error())
 
     def late_error(self):
-        connection = self.caller.connection
-        if not connection.session:
+        if not self.caller.session:
             return self.unsent_error()
         cause = f": {self.rejection.message}" if self.rejection else ""
         return QueenError("service_overloaded", f"the call did not start within max_wait{cause}", 429)
 
     def unsent_error(self):
-        cause = self.caller.connection.last_error or self.rejection
+        cause = self.caller.last_error or self.rejection
         return QueenError("unavailable", f"not sent: {cause.message if cause else 'timeout'}")
 
     def cancel(self):
@@ -171,6 +173,9 @@ class Call:
                 self.on_failure(outcome)
             else:
                 self.finish(outcome)
+
+    def on_lost(self, error):
+        fail(self.result, error)
 
     def detach(self):
         session, self.session = self.session, None
@@ -201,7 +206,7 @@ class Call:
 
     def resubmit(self):
         if not self.result.done() and (timeout := self.deadline - monotonic()) > 0:
-            self.caller.connection.submit(self, timeout)
+            self.caller.submit(self, timeout)
 
     def can_retry(self):
         return True
@@ -290,19 +295,19 @@ class MembersPage(Call):
     cancel = Call.detach
 
 
-class Caller:
-    """The calls in progress and their deadlines. Their number is not limited, because the broker
-    cannot shed or reorder calls that wait in a client."""
+class Caller(Channel):
+    """The channel for calls and topics, with the calls in progress and their deadlines. Their number
+    is not limited, because the broker cannot shed or reorder calls that wait in a client."""
 
     def __init__(self, connection):
-        self.connection = connection
+        super().__init__(connection)
         self.calls = {}  # An ordered set.
         self.timer = DeadlineTimer(self.calls, self.expire)
         self.waiting_lists = None
 
     def start(self, call):
         call.caller = self
-        call.result = Future(loop=self.connection.loop)
+        call.result = Future(loop=self.loop)
         parent = current_request.get()
         call.is_nested = parent is not None and parent._calls is not None
         if call.timeout is None and parent:
@@ -316,7 +321,7 @@ class Caller:
         if call.options:
             call.start_wait_limit()
         if call.timeout:
-            self.connection.submit(call, call.timeout, len(self.calls) == 1)
+            self.submit(call, call.timeout, len(self.calls) == 1)
         if call.deadline < self.timer.earliest:
             self.timer.set(call.deadline)
 
@@ -328,8 +333,8 @@ class Caller:
             del call.siblings[call]
         if call.session:
             call.cancel()
-        elif self.connection.outbox:
-            self.connection.outbox.pop(call, None)
+        elif self.outbox:
+            self.outbox.pop(call, None)
         if self.waiting_lists:
             self.waiting_lists.on_ended(call)
             if not self.calls:
@@ -341,3 +346,29 @@ class Caller:
 
     def expire(self, call):
         fail(call.result, call.timeout_error() if call.session else call.unsent_error())
+
+    # Events
+
+    def on_connected(self, session):
+        self.connection.notify(self.settings.on_connected, session.url.geturl())
+
+    def on_connect_failed(self, error):
+        if not (self.last_error and self.last_error.code == error.code):
+            log.warning("%s", error)
+        if error.code != "unavailable":
+            for call in self.outbox:
+                fail(call.result, error)
+            self.outbox.clear()
+        if error.status in (401, 403) and not isinstance(error, HandshakeError):
+            self.connection.on_token_rejected(error)
+
+    def on_disconnected(self, _session, reason):
+        self.connection.notify(self.settings.on_disconnected, reason)
+        if self.waiting_lists:
+            self.waiting_lists.release_all()
+
+    def on_lost(self, session, reason):
+        log.warning("lost the session with %s: %s", session.host, reason)
+
+    def on_renewal_failed(self, _session, error):
+        log.warning("cannot renew the token: %s", error)

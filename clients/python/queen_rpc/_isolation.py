@@ -14,6 +14,12 @@ class Isolation:
         self.running = set()
         self.crash_counts = {}  # Of the suspects whose handler has not ended.
 
+    def try_enter(self, job):
+        """Returns whether the job may start at once. If so, call `leave`."""
+        if not self.suspects:
+            self.running.add(job)
+        return not self.suspects
+
     async def enter(self, job, gives_up, is_suspect=False):
         """Returns True once the job may start, or False once `gives_up()`. Call `leave` in either case."""
         if is_suspect:
@@ -33,8 +39,10 @@ class Isolation:
         return self.crash_counts[job]
 
     def leave(self, job):
-        self.crash_counts.pop(job, None)
-        self.stop_waiting_for(job)
+        self.running.discard(job)
+        if self.suspects or self.crash_counts:
+            self.suspects.pop(job, None)
+            self.crash_counts.pop(job, None)
 
     def stop_waiting_for(self, job):
         self.running.discard(job)

@@ -3,10 +3,10 @@
 from collections.abc import AsyncIterator
 from typing import Any, NamedTuple
 
-from ._http import API, TIMEOUT_S, Request, check_names, present
 from ._locks import LOCK_TTL_S, Lock
 from ._protocol import QueenError
 from ._queues import Object, Routes
+from ._request import API, TIMEOUT_S, Request, check_names, present
 from ._transaction import incr_operation, put_if_version_operation, put_operation
 
 PAGE_SIZE = 100
@@ -127,11 +127,13 @@ class KeyValueStore(Routes):
     async def _read(self, operation: Object, timeout: float) -> Any:
         request = Request("POST", f"{API}/kv", [operation], is_idempotent=True)
         try:
-            return (await self._connection().http.send(request, timeout))["results"][0]
+            return (await self._connection().requests.send(request, timeout))["results"][0]
         except QueenError as error:
             vars(error)["_read"] = request  # Lets a worker wait for the store, instead of failing its job.
             raise
 
     async def _write(self, operation: Object, timeout: float) -> Any:
         check_names(namespace=operation["ns"], key=operation["key"])
-        return (await self._connection().http.send(Request("POST", f"{API}/kv", [operation]), timeout))["results"][0]
+        return (await self._connection().requests.send(Request("POST", f"{API}/kv", [operation]), timeout))["results"][
+            0
+        ]

@@ -15,9 +15,9 @@ from uuid import uuid4
 
 from ._block_exit import block_exit, watch_block
 from ._connection import LOCK_EXIT_TIMEOUT_S
-from ._http import API, RETRY_CODES, Request, name_text
 from ._lock_blocks import LockBlock
 from ._protocol import QueenError, clamp, fail, log
+from ._request import API, RETRY_CODES, Request, name_text
 from ._timers import backoff_s, with_timeout
 from ._transaction import Commit, Transaction, writes_of
 
@@ -68,7 +68,7 @@ class Lock:
         guard = self._grant["guard"]
         while True:
             commit = Commit([{"op": "kv", "operation": guard}, *writes])
-            response = await self._get_connection().http.send(commit, deadline - monotonic())
+            response = await self._get_connection().requests.send(commit, deadline - monotonic())
             if commit.may_have_run or response.get("failedIndex") != commit.marker_indexes.stop:
                 return bool(commit.is_applied(response))
             match response.get("value"):
@@ -97,14 +97,14 @@ class Lock:
         """`get_open_block` returns None once the block has ended, even if `_leave` was never called."""
         if self._is_used:
             raise RuntimeError("a lock is for one block; call kv.lock again")
-        self._http = self._get_connection().http
+        self._connection = self._get_connection()
         self._is_used = True
         self._get_open_block = get_open_block
         self._ended = asyncio.Event()
         self._acquired = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self._run())
-        self._http.connection.lock_tasks.add(self._task)
-        self._task.add_done_callback(self._http.connection.lock_tasks.discard)
+        self._connection.lock_tasks.add(self._task)
+        self._task.add_done_callback(self._connection.lock_tasks.discard)
         try:
             await self._acquired
         except BaseException:
@@ -125,7 +125,7 @@ class Lock:
     def _stop(self) -> None:
         self._ended.set()
         if not self._task.done():
-            self._http.writes.add(self)  # `Client.close` waits for the release.
+            self._connection.writes.add(self)  # `Client.close` waits for the release.
 
     async def _leave(self) -> None:
         if self._is_used:
@@ -148,7 +148,7 @@ class Lock:
             log.warning("cannot release the lock %r, which expires within %d s: %s", self._name, self._ttl, error)
         finally:
             self._acquired.cancel()
-            self._http.writes.discard(self)
+            self._connection.writes.discard(self)
 
     async def _acquire_and_hold(self) -> None:
         try:
@@ -221,7 +221,8 @@ class Lock:
 
     async def _renew(self, timeout: float) -> bool:
         sent_at = monotonic()
-        result = await self._send(self._request("renew", ttlSeconds=self._ttl, **self._permit()), timeout)
+        request = self._request("renew", ttlSeconds=self._ttl, **self._permit())
+        [result] = (await self._connection.renewals.send(request, timeout))["results"]
         if result["renewed"]:
             self._grant, self._expires_at = result, sent_at + self._ttl
         return bool(result["renewed"])
@@ -243,7 +244,7 @@ class Lock:
 
     async def _release_at_exit(self) -> None:
         """The end of `asyncio.run` cancels this task together with that of the block."""
-        if not self._http.connection.closed_error and not await self._sleep(LOCK_EXIT_TIMEOUT_S):
+        if not self._connection.closed_error and not await self._sleep(LOCK_EXIT_TIMEOUT_S):
             self._expires_at = -inf  # An interrupted release may have run, so a missing lock shows no loss.
             await self._release()
 
@@ -264,4 +265,4 @@ class Lock:
         return Request("POST", f"{API}/locks", [operation], is_idempotent=True)
 
     async def _send(self, request: Request, timeout: float) -> Any:
-        return (await self._http.send(request, timeout))["results"][0]
+        return (await self._connection.requests.send(request, timeout))["results"][0]

@@ -152,7 +152,7 @@ class SessionConsumer(Consumer):
             await backoff.wait()
             self._member = None
             try:
-                self._member = self._join(await self._connection.connect())
+                self._member = self._join(await self._connection.caller.connect())
                 await self._member.joined
                 self._on_joined(self._member)
                 if error := await self._member.ended:

@@ -1,4 +1,4 @@
-"""HTTP connections. Imported at the first request, so that a program with only calls does not load aiohttp."""
+"""HTTP connections. Imported at the first request, so that only a program with `Client.http` loads aiohttp."""
 
 import asyncio
 import socket
@@ -31,7 +31,7 @@ class Pool:
     def __init__(self, settings):
         self.proxies = settings.proxies
         self.sockets = weakref.WeakSet()
-        # With a limit, long polls could keep commits and lease extensions waiting.
+        # `Http` limits the requests itself.
         connector = Connector(limit=0, ssl=settings.tls or True, resolver=Resolver(), socket_factory=self.new_socket)
         self.session = aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar())
         self.detach_at_exit = weakref.finalize(self, self.session.detach)
@@ -50,7 +50,7 @@ class Pool:
             async with self.session.request(
                 request.method,
                 URL(f"{url.scheme}://{host}{url.path.rstrip('/')}{request.target}", encoded=True),
-                data=request.body,
+                data=request.body or None,
                 headers=headers,
                 proxy=self.proxies[url],
                 allow_redirects=False,  # The token must not be sent to another host.

@@ -27,7 +27,8 @@ LIBRARY = {"library": "queen-python", "libraryVersion": "0.8.0"}
 # Type, flags, length of the name, id, member, value, and lengths of the headers and the payload.
 HEADER = Struct("<BBHIIIII")
 CALL, REPLY, ERROR, FAILURE, END, CANCEL, RECIPIENTS, CREDIT, PUBLISH, MESSAGE, GAP = range(1, 12)
-JSON, WAIT, BROADCAST, PART, TTL, OPTIONS = 1, 2, 4, 8, 16, 64
+REQUEST, RESPONSE, RECEIPT, CANCEL_REQUEST = range(12, 16)
+JSON, WAIT, BROADCAST, PART, TTL, OPTIONS, NEEDS_RECEIPT = 1, 2, 4, 8, 16, 64, 128
 EMPTY_BODY = 0, b"", b""
 
 BYTES_TYPES = bytes, bytearray, memoryview

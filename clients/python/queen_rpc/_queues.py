@@ -5,11 +5,13 @@ from typing import Any, Literal
 from urllib.parse import quote
 
 from ._handler import requires_concurrency
-from ._http import API, TIMEOUT_S, Request, check_names, milliseconds, present, segment
+from ._request import API, TIMEOUT_S, Request, check_names, milliseconds, name_text, present, segment, with_query
 from ._transaction import Commit, EphemeralJob, Job, Transaction, push_item, schedule_operation, writes_of
 from ._workers import DurableWorker, EphemeralWorker, Worker, ephemeral_ack
 
 Object = dict[str, Any]
+
+EPHEMERAL_PUSH = f"{API}/ephemeral/push"
 
 
 class Routes:
@@ -17,11 +19,11 @@ class Routes:
         self._connection = get_connection
 
     def _send(self, method, route, timeout, body=None, **options):
-        return self._connection().http.send(Request(method, f"{API}/{route}", body, **options), timeout)
+        return self._connection().requests.send(Request(method, f"{API}/{route}", body, **options), timeout)
 
 
 class DurableQueues(Routes):
-    """The methods of Client that use HTTP."""
+    """The methods of Client for durable queues, timers and transactions."""
 
     async def push(
         self,
@@ -45,7 +47,10 @@ class DurableQueues(Routes):
     async def push_many(self, queue: str, messages: Iterable[Object], *, timeout: float = TIMEOUT_S) -> list[Object]:
         """Like `push`, in one request. Each message has "payload", and may have "partition", "key" and "ttl"."""
         items = [push_item(queue, **message) for message in messages]
-        return await self._send("POST", "push", timeout, {"items": items}, is_idempotent=True) if items else []
+        if not items:
+            return []
+        order_key = "durable", name_text("queue", queue)
+        return await self._send("POST", "push", timeout, {"items": items}, is_idempotent=True, order_key=order_key)
 
     async def configure(self, queue: str, options: Object, *, timeout: float = TIMEOUT_S) -> Object:
         """Changes the given options of a durable queue, which have the names and units of the HTTP API."""
@@ -79,7 +84,7 @@ class DurableQueues(Routes):
         if not (writes := writes_of(transaction)):
             return True
         commit = Commit(writes)
-        return commit.is_applied(await self._connection().http.send(commit, timeout))
+        return commit.is_applied(await self._connection().requests.send(commit, timeout))
 
     @requires_concurrency
     async def work(
@@ -118,8 +123,8 @@ class DurableQueues(Routes):
         if not path.startswith("/"):
             raise ValueError(f"expected a path such as {API}/dlq, got {path!r}")
         is_read = method.upper() == "GET" and not path.startswith((f"{API}/pop", f"{API}/ephemeral/pop"))
-        path = quote(path, safe="/%?&=+")
-        request = Request(method.upper(), path, body, query=query, is_idempotent=is_read, accepts_text=True)
+        target = with_query(quote(path, safe="/%?&=+"), query or {})
+        request = Request(method.upper(), target, body, is_idempotent=is_read)
         return await self._connection().http.send(request, timeout)
 
 
@@ -136,7 +141,7 @@ class EphemeralQueues(Routes):
         timeout: float = TIMEOUT_S,
     ) -> Object:
         """Stores a message in memory. If the response is lost, this fails with "outcome_unknown"."""
-        return await self.push_many(queue, [payload], partition=partition, ttl=ttl, timeout=timeout)
+        return await self._push(queue, [{"payload": payload}], partition, ttl, timeout)
 
     async def push_many(
         self,
@@ -147,10 +152,16 @@ class EphemeralQueues(Routes):
         ttl: float | None = None,
         timeout: float = TIMEOUT_S,
     ) -> Object:
-        check_names(queue=queue, **present(partition=partition))
-        messages = [{"payload": payload} for payload in payloads]
-        body = present(queue=queue, messages=messages, partition=partition, ttlMs=milliseconds(ttl))
-        return await self._send("POST", "ephemeral/push", timeout, body)
+        return await self._push(queue, [{"payload": payload} for payload in payloads], partition, ttl, timeout)
+
+    def _push(self, queue, messages, partition, ttl, timeout):
+        queue = name_text("queue", queue)
+        body = {"queue": queue, "messages": messages}
+        if partition is not None:
+            body["partition"] = name_text("partition", partition)
+        if ttl is not None:
+            body |= present(ttlMs=milliseconds(ttl))
+        return self._connection().requests.send(Request("POST", EPHEMERAL_PUSH, body, order_key=queue), timeout)
 
     async def pop(
         self,
@@ -167,7 +178,7 @@ class EphemeralQueues(Routes):
         if queue is None:
             raise TypeError("queue must be a string, not None")
         query = {"queue": queue, "group": group, "partition": partition, "batch": batch, "autoAck": auto_ack}
-        return (await self._send("GET", "ephemeral/pop", timeout, query=query, wait=wait))["messages"]
+        return (await self._send("GET", with_query("ephemeral/pop", query), timeout, wait=wait))["messages"]
 
     async def ack(
         self,
@@ -207,11 +218,11 @@ class EphemeralQueues(Routes):
     ) -> Object:
         """Returns one page. To continue, pass its "nextAfter" as `after`."""
         query = {"prefix": prefix, "after": after, "limit": limit}
-        return await self._send("GET", "ephemeral/queues", timeout, query=query, is_idempotent=True)
+        return await self._send("GET", with_query("ephemeral/queues", query), timeout, is_idempotent=True)
 
     async def depth(self, queue: str, *, group: str | None = None, timeout: float = TIMEOUT_S) -> Object:
-        route = f"ephemeral/queues/{segment(queue)}/depth"
-        return await self._send("GET", route, timeout, query={"group": group}, is_idempotent=True)
+        route = with_query(f"ephemeral/queues/{segment(queue)}/depth", {"group": group})
+        return await self._send("GET", route, timeout, is_idempotent=True)
 
     @requires_concurrency
     async def work(

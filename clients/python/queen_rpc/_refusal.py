@@ -7,8 +7,11 @@ from urllib.parse import SplitResult
 
 from picows import WSInvalidStatusError
 
-from ._http import ATTEMPT_TIMEOUT_MIN_S, Http, Request
+from ._http import Http
 from ._protocol import SESSION_PATH, QueenError, decode
+from ._request import ATTEMPT_TIMEOUT_MIN_S, Request
+
+WEBSOCKET_ADVICE = "calls, topics, queues and keys need WebSockets, so enable them in any proxy before the broker"
 
 
 class HandshakeError(QueenError):
@@ -30,6 +33,8 @@ async def refusal_of(http: Http, url: SplitResult, error: WSInvalidStatusError) 
             body = parse(content) if repeated.status == status else None
     match body:
         case {"code": str(code), "error": str(message)}:
+            if code == "websocket_required":  # A proxy has removed the headers for the upgrade.
+                message += f"; {WEBSOCKET_ADVICE}"
             return HandshakeError(code, message, status)
     return None
 

@@ -15,6 +15,7 @@ from uuid import uuid4
 
 from ._calls import current_request
 from ._handler import Handler, call_in_thread
+from ._handler_tasks import HandlerTasks
 from ._job_threads import JobThreads
 from ._members import CLOSE_TIMEOUT_S, SessionConsumer, SessionMember
 from ._protocol import (
@@ -158,8 +159,8 @@ class Service(SessionConsumer):
         self._running = set()
         # An ordered set. While the service has two workers, requests can outnumber the slots.
         self._waiting = OrderedDict()
-        self._is_start_scheduled = False
-        self._split = None  # The handle of the pending call of `_split_tasks`.
+        self._tasks = HandlerTasks(connection.loop, self._count_ready, self._take_request, self._respond)
+        self._is_thread_start_scheduled = False
 
     async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
         """Stops taking requests, and finishes those in progress.
@@ -186,18 +187,18 @@ class Service(SessionConsumer):
         self._waiting[request] = None
         if not self._concurrency:  # The service has closed.
             self._cancel(request)
-        elif not self._is_start_scheduled:
+        else:
             self._schedule_start()
 
     def _schedule_start(self):
-        self._is_start_scheduled = True
-        if self._threads:
+        if not self._threads:
+            self._tasks.schedule()
+        elif not self._is_thread_start_scheduled:
+            self._is_thread_start_scheduled = True
             self._connection.loop.call_soon(self._start_in_threads, context=self._variables.copy())
-        else:
-            self._variables.copy().run(self._connection.loop.create_task, self._share_task())
 
     def _start_in_threads(self):
-        self._is_start_scheduled = False
+        self._is_thread_start_scheduled = False
         while request := self._take_request(None):
             try:
                 returned = self._threads.run(partial(copy_context().run, call_in_thread, self._call_handler, request))
@@ -216,33 +217,10 @@ class Service(SessionConsumer):
             with suppress(StopIteration):
                 responding.send(None)
 
-    async def _share_task(self):
-        """Runs handlers until one waits or sets a context variable, because a task costs more than
-        a short handler. `_split_tasks` runs next, and gives each remaining request its own."""
-        self._is_start_scheduled = False
-        if len(self._waiting) <= 1:
-            return await self._own_task()
-        task, loop = asyncio.current_task(), self._connection.loop
-        split = self._split = loop.call_soon(self._split_tasks, context=self._variables.copy())
-        while request := self._take_request(task):
-            variables = copy_context()
-            await self._respond(request)
-            if self._split is not split or copy_context() != variables:
-                return
-        split.cancel()
-        self._split = None
-
-    def _split_tasks(self):
-        self._split = None
-        for _ in range(min(len(self._waiting), self._concurrency - len(self._running))):
-            self._connection.loop.create_task(self._own_task())
-
-    async def _own_task(self):
-        if request := self._take_request(asyncio.current_task()):
-            await self._respond(request)
+    def _count_ready(self):
+        return min(len(self._waiting), self._concurrency - len(self._running))
 
     def _take_request(self, task):
-        """Runs in the task, because one that is cancelled before it starts cannot free a slot."""
         if self._waiting and len(self._running) < self._concurrency:
             request, _ = self._waiting.popitem(False)
             request._task = task
@@ -321,7 +299,7 @@ class Service(SessionConsumer):
         if worker is not self._member and self._member and request in self._member.inherited:
             self._member.inherited.remove(request)
             self._member.give_credit(1)
-        if self._waiting and not (self._is_start_scheduled or self._split):
+        if self._waiting:
             self._schedule_start()
 
     async def _wait_while(self, condition):
@@ -341,7 +319,7 @@ class Service(SessionConsumer):
         if self._threads:
             self._threads.close()
         # Waits until the brokers have read the replies.
-        sessions = [session for session in self._connection.sessions if session.is_authenticated]
+        sessions = [session for session in self._connection.caller.sessions if session.is_authenticated]
         pings = [session.execute({"op": "ping"}) for session in sessions]
         pings = asyncio.gather(*pings, return_exceptions=True)
         await self._wait_while(lambda: not pings.done())

@@ -8,11 +8,11 @@ from itertools import chain, repeat
 from time import time
 
 from orjson import dumps
-from picows import WSCloseCode, WSInvalidStatusError, WSListener, WSMsgType, ws_connect
+from picows import WSCloseCode, WSHandshakeError, WSInvalidStatusError, WSListener, WSMsgType, ws_connect
 
 from ._broker_clock import BrokerClock
-from ._protocol import HEADER, LIBRARY, SESSION_PATH, VERSION, QueenError, decode, error_of, fail, log
-from ._refusal import refusal_of
+from ._protocol import HEADER, LIBRARY, SESSION_PATH, VERSION, QueenError, decode, error_of, fail
+from ._refusal import WEBSOCKET_ADVICE, refusal_of
 from ._transport import open_socket, release_descriptor
 
 # Pings are also sent while input arrives, because those of the broker are behind that input.
@@ -33,18 +33,19 @@ class Session(WSListener):
     __slots__ = ("calls", "members", "ids", "data_parts", "buffered_bytes", "batch_bytes")
     __slots__ += ("is_flush_scheduled", "is_retired", "running_at", "probe", "__dict__")
 
-    def __init__(self, connection, url):
-        self.connection = connection
-        self.loop = connection.loop
+    def __init__(self, channel, url):
+        self.channel = channel
+        self.loop = channel.loop
         self.url = url
         self.host = url.netloc.rpartition("@")[2]  # Without any password.
-        self.proxy = connection.settings.proxies[url]
-        self.token = connection.settings.token
+        self.proxy = channel.settings.proxies[url]
+        self.token = channel.settings.token
         self.transport = None
         self.max_message_bytes = self.batch_bytes = 16 * 1024
         self.is_open = self.is_authenticated = self.is_paused = False
         self.is_retired = self.is_closed = False
         self.is_detached = False  # The broker is not a member of its cluster.
+        self.has_all_responses = False  # The broker has closed the session after all that it has written.
 
         self.operations = {}  # Futures of results, by id.
         self.calls = calls = {}  # Calls that have been written, by id.
@@ -62,7 +63,7 @@ class Session(WSListener):
         self.unanswered_pings = self.unread_space = 0
         # By the wall clock, because the monotonic one stops while the machine is suspended.
         self.running_at = time()
-        self.probe = None  # The future of the ping that followed the last pause, until its result.
+        self.probe = None  # The future of the operation that holds back calls, until it has succeeded.
 
     async def upgrade(self, settings):
         is_secure = self.url.scheme == "https"
@@ -86,8 +87,10 @@ class Session(WSListener):
     async def open(self, settings):
         try:
             await self.upgrade(settings)
-        except WSInvalidStatusError as error:
-            raise await refusal_of(self.connection.http, self.url, error) or error from None
+        except WSHandshakeError as error:
+            http = self.channel.connection.http
+            refusal = isinstance(error, WSInvalidStatusError) and await refusal_of(http, self.url, error)
+            raise refusal or ConnectionError(f"{error}; {WEBSOCKET_ADVICE}") from None
         frame = {"version": VERSION, "token": self.token, "tenant": settings.tenant}
         frame |= LIBRARY | {"name": settings.name}
         frame = {"op": "connect"} | {key: value for key, value in frame.items() if value}
@@ -178,7 +181,7 @@ class Session(WSListener):
 
     def resume_writing(self):
         self.is_paused = False
-        self.connection.flush()
+        self.channel.flush()
 
     # Receiving
 
@@ -200,6 +203,7 @@ class Session(WSListener):
                 self.on_fragment(fragment)
             elif fragment.msg_type == WSMsgType.CLOSE:
                 transport.send_close(WSCloseCode.OK)
+                self.has_all_responses = fragment.get_close_code() == WSCloseCode.POLICY_VIOLATION
                 self.abort(f"closed by the broker: {fragment.get_close_reason() or 'no reason'}")
         except Exception as error:
             self.abort(f"cannot process a message: {error!r}")
@@ -284,20 +288,22 @@ class Session(WSListener):
     def start_probe(self):
         """Holds back calls until the session is known to have outlasted a pause. If the broker has
         closed it, they would have an unknown outcome, instead of going to the next session."""
+        self.running_at = time()
+        self.hold_calls_until(self.execute({"op": "ping"}))
 
+    def hold_calls_until(self, result):
         def on_result(probe):
             if not probe.exception() and probe is self.probe:
                 self.probe = None
-                self.connection.flush()
+                self.channel.flush()
 
-        self.running_at = time()
-        self.probe = self.execute({"op": "ping"})
-        self.probe.add_done_callback(on_result)
+        self.probe = result
+        result.add_done_callback(on_result)
 
     def retire(self, reason):
         if not self.is_retired:
             self.is_retired = True
-            self.connection.on_retired(self, reason)
+            self.channel.on_retired(self, reason)
             for member in self.members.values():
                 member.on_retired()
 
@@ -325,15 +331,17 @@ class Session(WSListener):
     def abort(self, reason):
         if self.is_closed:
             return
-        if self.is_authenticated and not (self.is_retired or self.connection.closed_error):
-            log.warning("lost the session with %s: %s", self.host, reason)
+        if self.is_authenticated and not (self.is_retired or self.channel.connection.closed_error):
+            self.channel.on_lost(self, reason)
         self.is_closed = True
         self.is_open = False
         self.retire(reason)
         if self.transport:
             self.transport.disconnect(graceful=False)
         error = QueenError("outcome_unknown", f"no response from {self.host}: {reason}")
-        for result in [*self.operations.values(), *(call.result for call in self.calls.values())]:
+        for result in self.operations.values():
             fail(result, error)
+        for call in list(self.calls.values()):
+            call.on_lost(error)
         for member in list(self.members.values()):
             member.on_lost()

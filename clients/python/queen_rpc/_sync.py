@@ -19,7 +19,6 @@ from ._block_exit import block_exit, watch_block
 from ._call_options import call_options
 from ._calls import TIMEOUT_S, BroadcastRequest, effective_timeout
 from ._handler import requires_concurrency
-from ._http import TIMEOUT_S as HTTP_TIMEOUT_S
 from ._inbox import RETURNED_GAP, Inbox
 from ._kv import PAGE_SIZE, Entry, KeyValueStore
 from ._locks import LOCK_TTL_S, Lock
@@ -28,6 +27,7 @@ from ._members import CLOSE_TIMEOUT_S
 from ._presence import MemberEvent
 from ._protocol import GapError, QueenError, log
 from ._queues import DurableQueues, EphemeralQueues, Object
+from ._request import TIMEOUT_S as REQUEST_TIMEOUT_S
 from ._signals import stop_signals
 from ._streams import StreamRequest
 from ._timers import BACKOFF_MAX_S
@@ -55,11 +55,10 @@ if hasattr(os, "register_at_fork"):
 def blocking(
     method: Callable[Concatenate[Any, Parameters], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[Any, Parameters], Result]:
-    """Returns the blocking form of a method that sends an HTTP request."""
+    """Returns the blocking form of a method that sends a request to a route."""
 
     @wraps(method)
     def call(self, *arguments, **options):
-        import_module("._pool", __package__)  # The first import would stall the client's thread.
         timeout = options.get("timeout", method.__kwdefaults__["timeout"]) + options.get("wait", 0)
         return self._loop.run(method(self._client, *arguments, **options), timeout, stalled_code="outcome_unknown")
 
@@ -125,12 +124,25 @@ class SyncClient:
     schedule = blocking(DurableQueues.schedule)
     cancel_timer = blocking(DurableQueues.cancel_timer)
     commit = blocking(DurableQueues.commit)
-    http = blocking(DurableQueues.http)
+    _http = blocking(DurableQueues.http)
     work = blocking_work(DurableQueues.work)
 
-    def push_many(self, queue: str, messages: Iterable[Object], *, timeout: float = HTTP_TIMEOUT_S) -> list[Object]:
+    def push_many(self, queue: str, messages: Iterable[Object], *, timeout: float = REQUEST_TIMEOUT_S) -> list[Object]:
         """See `Client.push_many`. Iterates in the calling thread, because that may block or use a database."""
         return blocking(DurableQueues.push_many)(self, queue, list(messages), timeout=timeout)
+
+    def http(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        *,
+        query: Object | None = None,
+        timeout: float = REQUEST_TIMEOUT_S,
+    ) -> Any:
+        """See `Client.http`."""
+        import_module("._pool", __package__)  # The first import would stall the client's thread.
+        return self._http(method, path, body, query=query, timeout=timeout)
 
     def set_token(self, token: str) -> None:
         """See `Client.set_token`."""
@@ -339,7 +351,7 @@ class SyncKeyValueStore(SyncRoutes):
         *,
         after: str | None = None,
         page_size: int = PAGE_SIZE,
-        timeout: float = HTTP_TIMEOUT_S,
+        timeout: float = REQUEST_TIMEOUT_S,
     ) -> Generator[Entry, None, None]:
         """See `KeyValueStore.list`."""
         while True:
@@ -349,7 +361,7 @@ class SyncKeyValueStore(SyncRoutes):
                 return
 
     def lock(
-        self, name: str, *, ttl: float = LOCK_TTL_S, wait: float = 0, limit: int = 1, timeout: float = HTTP_TIMEOUT_S
+        self, name: str, *, ttl: float = LOCK_TTL_S, wait: float = 0, limit: int = 1, timeout: float = REQUEST_TIMEOUT_S
     ) -> "SyncLock":
         """See `KeyValueStore.lock`. A `with` block cannot be cancelled, so a long one should check `lost`."""
         return SyncLock(self._loop, self._client.lock(name, ttl=ttl, wait=wait, limit=limit, timeout=timeout))
@@ -377,7 +389,6 @@ class SyncLock:
         return self._loop.run(self._lock.commit(transaction, timeout=timeout), timeout, stalled_code="outcome_unknown")
 
     def __enter__(self) -> "SyncLock":
-        import_module("._pool", __package__)
         if not self._is_used.acquire(blocking=False):
             raise RuntimeError("a lock is for one block; call kv.lock again")
         try:
@@ -420,7 +431,7 @@ class SyncEphemeralQueues(SyncRoutes):
         *,
         partition: str | None = None,
         ttl: float | None = None,
-        timeout: float = HTTP_TIMEOUT_S,
+        timeout: float = REQUEST_TIMEOUT_S,
     ) -> Object:
         push_many = blocking(EphemeralQueues.push_many)
         return push_many(self, queue, list(payloads), partition=partition, ttl=ttl, timeout=timeout)

@@ -7,9 +7,9 @@ from typing import Any, Generic, TypeVar
 from uuid import uuid4
 from zlib import crc32
 
-from ._http import API, Request, check_names, milliseconds, present
 from ._lock_blocks import check_outside_locks, next_number
 from ._protocol import QueenError, decode, encode
+from ._request import API, Request, check_names, milliseconds, present
 
 Payload = TypeVar("Payload")
 # With this many, a job rarely waits for a failing one. A partition for each job would slow every failover.

@@ -1,40 +1,33 @@
 """Runs a handler for each message of a queue.
 
-A *batch* is a list of messages that run in order in one slot: those that a pop has taken from one
-durable partition, or a single ephemeral message. A *failure* is the fields of a negative ack.
+A job uses one of the worker's *slots* from its delivery until the response to its ack. A *batch* is a list of messages
+that run in order in one slot: those that a pop has taken from one durable partition.
 """
 
 import asyncio
-import concurrent.futures.thread
 from collections import OrderedDict
 from contextlib import suppress
-from contextvars import ContextVar, copy_context
 from functools import partial
-from inspect import isawaitable, iscoroutinefunction
 from itertools import groupby
 from math import ceil, inf
 from operator import itemgetter
 from time import monotonic
 
 from ._acks import SharedAcks
-from ._handler import JobHandler, call_in_thread, check_concurrency
-from ._http import API, OUTAGE_CODES, Request, present, segment
-from ._job_threads import JobThreads
+from ._handler import check_concurrency
+from ._job_runner import NOT_STOPPED, RETRY, JobRunner, current_run, describe_job
 from ._lease import Lease
 from ._members import CLOSE_TIMEOUT_S, Consumer
-from ._protocol import ApplicationError, PermanentError, QueenError, clamp, fail, log
-from ._service import describe, ends_process
+from ._protocol import QueenError, clamp, fail, log
+from ._request import API, OUTAGE_CODES, Request, present, segment, with_query
 from ._shared_commits import SharedCommits
-from ._streams import GENERATOR_TYPES
 from ._timers import backoff_s, wait_while
 from ._transaction import Commit, EphemeralJob, Job
 
 POLL_S = 5
 # The first pop shows at once whether the broker accepts the worker.
 FIRST_POLL_S = 0.001
-# The time that a closing worker gives its pop. Messages in an unread response would stay leased.
-LAST_POP_S = 0.25
-# Each request in progress needs a connection. Fewer would slow the commits to a distant broker.
+# The broker stops reading a session that has 256 requests in progress. Fewer would slow the commits to a distant broker.
 REQUESTS_MAX = 64
 # The time for releasing the jobs that `close` has cancelled.
 RELEASE_TIMEOUT_S = 1
@@ -48,18 +41,11 @@ LONG_RETRY_WINDOW_MS = 500_000
 RETRY_LIMIT = 20
 # A job with this many expired leases may be crashing its workers, and runs alone.
 SUSPECT_EXPIRED_LEASES = 2
-# A cancelled handler that still runs after this time is reported.
-CANCEL_TIMEOUT_S = 1
 # An ephemeral worker remembers this many completed jobs, for redeliveries that wait behind other partitions.
 COMPLETED_IDS_MIN = 1000
-ERROR_CHARACTERS_MAX = 1000
-RETRY = {"status": "retry"}
 BLOCKED_WRITE_CODES = "kv_quota_exceeded", "timers_quota_exceeded", "kv_disabled", "timers_disabled"
 LEASE_LOST = "%r: lost the lease of job %s; nothing was committed"
 OUTCOME_UNKNOWN = "%r: outcome_unknown: job %s was either committed or will run again"
-NOT_STOPPED = "%r: the handler of %s was cancelled but has not stopped; it keeps its slot until it does"
-
-current_job = ContextVar("current_job", default=None)
 
 
 def is_temporary(error):
@@ -78,43 +64,36 @@ def durable_ack(message):
     return {name: message[name] for name in ("transactionId", "partitionId", "leaseId", "consumerGroup")}
 
 
-def describe_job(job):
-    return f"job {job.key!r} (partition {job.partition!r}, attempt {job.attempt})"
-
-
-def wake(future, _cause=None):
+def resolve(future, result=None):
     if not future.done():
-        future.set_result(None)
+        future.set_result(result)
+
+
+def not_stopped_error(job):
+    return QueenError("closed", f"the handler of {describe_job(job)} has not stopped")
 
 
 class Worker(Consumer):
     """A running consumer of a queue."""
 
-    # A subclass provides `_pop_request(slots, wait)` and `_dispatch(messages)`.
+    # A subclass provides `_pop_request(slots, wait)`, `_dispatch(messages)` and `_send_acks(acks)`.
 
     def __init__(self, connection, queue, handler, concurrency, group, blocking, timeout):
         check_concurrency(concurrency)
-        if timeout is not None and not timeout > 0:
-            raise ValueError("timeout must be a positive number of seconds")
-        if blocking and iscoroutinefunction(handler):
-            raise TypeError("a blocking handler must be a plain function")
         super().__init__(connection)
         self._queue = queue
         self._group = group
         self._concurrency = int(concurrency)
-        self._timeout = timeout
         self._isolation = connection.isolation
-        self._handler = JobHandler(handler)
-        self._threads = JobThreads(connection.loop, self._concurrency) if blocking else None
-        self._batches = set()  # A task for each slot in use.
+        self._runner = JobRunner(self, handler, blocking, timeout)
+        self._acks = SharedAcks(connection.loop, self._send_acks)
+        self._tasks = set()  # They are cancelled at the end of `close`.
+        self._used_slots = 0
         self._slot_freed = connection.loop.create_future()
-        self._running = {}  # The jobs whose handler has not ended, each with a future that waits for it.
         self._abandoned = connection.loop.create_future()  # Ends at the timeout of `close`.
         self._failures = 0  # Since the last job that succeeded.
         self._problems = {}  # The last problem of each request that is being repeated.
         self._request_limit = asyncio.Semaphore(REQUESTS_MAX)
-        # Pops and lease extensions do not wait behind slow commits.
-        self._lease_request_limit = asyncio.Semaphore(REQUESTS_MAX)
         self._pop = self._pop_request(self._concurrency, FIRST_POLL_S)
 
     async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
@@ -128,15 +107,16 @@ class Worker(Consumer):
             await asyncio.shield(task)
 
     def _is_in_handler(self):
-        return current_job.get() in self._running
+        return current_run.get() in self._runner.running
 
     def _is_active(self):
-        return not self._task.done() or len(self._batches) > sum(job.cancelled for job in self._running)
+        return not self._task.done() or self._used_slots > sum(run.job.cancelled for run in self._runner.running)
 
     async def _run(self):
+        self._acks_task = self._start_task(self._acks.run())
         while not self._closing:
             try:
-                response = await self._send(self._pop, self._should_repeat_pop, self._lease_request_limit)
+                response = await self._repeat(self._connection.requests.attempt, self._pop, self._should_repeat_pop)
             except QueenError as error:
                 return fail(self._started, error)
             if not self._started.done():
@@ -144,13 +124,13 @@ class Worker(Consumer):
             if response and response["messages"]:
                 self._dispatch(response["messages"])
                 await asyncio.sleep(0)  # Lets the new batches register their suspects.
-            while len(self._batches) >= self._concurrency:
+            while self._used_slots >= self._concurrency:
                 self._slot_freed = self._connection.loop.create_future()
                 await self._slot_freed
             if self._failures > FAILURES_WITHOUT_DELAY:
                 await asyncio.sleep(backoff_s(self._failures - FAILURES_WITHOUT_DELAY))
             await self._isolation.wait_for_suspects()
-            self._pop = self._pop_request(self._concurrency - len(self._batches), POLL_S)
+            self._pop = self._pop_request(self._concurrency - self._used_slots, POLL_S)
 
     def _should_repeat_pop(self, error):
         if self._started.done():
@@ -159,14 +139,24 @@ class Worker(Consumer):
         has_no_database = (error.status, error.code) == (503, "durable_unavailable")
         return is_temporary(error) and error.status != 401 and not has_no_database
 
-    async def _send(self, request, should_repeat=is_temporary, limit=None):
+    def _may_pop_with_acks(self):
+        return not (self._closing or self._isolation.suspects)
+
+    def _send(self, request, should_repeat=is_temporary):
+        return self._repeat(self._attempt_within_limit, request, should_repeat)
+
+    async def _attempt_within_limit(self, request):
+        """Pops and shared acks, of which there is one each, do not wait here behind slow commits."""
+        async with self._request_limit:
+            return await self._connection.requests.attempt(request)
+
+    async def _repeat(self, attempt, request, should_repeat=is_temporary):
         """Repeats the request without a time limit. A problem is logged once for all requests that it delays."""
         try:
             while True:
                 try:
-                    async with limit or self._request_limit:
-                        response = await self._connection.http.attempt(request)
-                    if self._problems.keys() == {request}:
+                    response = await attempt(request)
+                    if self._problems and self._problems.keys() == {request}:
                         log.info("%r: resumed", self._queue)
                     return response
                 except QueenError as error:
@@ -183,171 +173,129 @@ class Worker(Consumer):
         finally:
             self._problems.pop(request, None)
 
-    def _start_batch(self, coroutine):
+    def _start_task(self, coroutine):
         task = self._connection.loop.create_task(coroutine)
-        self._batches.add(task)
-        task.add_done_callback(self._end_batch)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
-    def _end_batch(self, task):
-        self._batches.remove(task)
-        wake(self._slot_freed)
-        if not task.cancelled() and isinstance(error := task.exception(), Exception):
-            trace = None if isinstance(error, QueenError) else error
-            log.warning("%r: cannot ack a job, which will run again: %s", self._queue, error, exc_info=trace)
+    def _free_slots(self, count):
+        self._used_slots -= count
+        if self._used_slots < self._concurrency:
+            resolve(self._slot_freed)
 
-    async def _handle(self, job, lease=None, message=None):
-        """Returns the job's failure, or None. Cancels the job at its timeout, or if `lease` loses its `message`."""
-        loop = self._connection.loop
-        # This costs a fraction of `asyncio.wait`.
-        ended = loop.create_future()
-        self._running[job] = ended
-        task = loop.create_task(self._call_handler(job))
-        task.add_done_callback(partial(wake, ended))
-        timer = self._timeout and loop.call_later(self._timeout, wake, ended)
-        if lease:
-            lease.watch(message, partial(wake, ended))
-        if not self._abandoned.done():
-            await ended
-        if timer:
-            timer.cancel()
-        if job.cancelled or self._abandoned.done():
-            failure = RETRY
-        elif task.done():
-            failure = task.result()
-        elif lease and not lease.holds(message):
-            log.warning(LEASE_LOST, self._queue, job.key)
-            failure = RETRY
-        else:
-            failure = self._report_failure(job, TimeoutError(f"the handler timed out after {self._timeout:g} s"))
-        if not task.done():
-            await self._cancel(job, task)
-        del self._running[job]
-        if failure is not RETRY and not task.done():  # Its lease gives the process time to exit.
-            raise QueenError("closed", f"the handler of {describe_job(job)} has not stopped")
-        return failure
+    def _report_missing_ack(self, error):
+        trace = None if isinstance(error, QueenError) else error
+        log.warning("%r: cannot ack a job, which will run again: %s", self._queue, error, exc_info=trace)
 
-    async def _cancel(self, job, task):
-        """Waits until the handler has ended, so that it cannot overlap the job's next attempt."""
-        job.cancelled = True
-        if not self._threads:
-            task.cancel()
-        ends = [task, self._abandoned]
-        ended, _ = await asyncio.wait(ends, timeout=CANCEL_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
-        if not ended:
-            log.error(NOT_STOPPED, self._queue, describe_job(job))
-            self._isolation.stop_waiting_for(job)
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+    async def _wait_for_store(self, job, error):
+        """If a read of keys has failed the job, releases it once they can be read again."""
+        if hasattr(error, "_read") and is_temporary(error):
+            job.cancelled = True
+            with suppress(QueenError):
+                await self._send(error._read, lambda error: is_temporary(error) and not self._closing)
 
-    async def _call_handler(self, job):
-        current_job.set(job)
-        try:
-            result = await self._start_in_thread(job) if self._threads else self._handler.call(job)
-            if isawaitable(result):
-                result = await result
-            if type(result) in GENERATOR_TYPES:
-                raise TypeError("the handler of a job must not be a generator")
-            if isinstance(result, (ApplicationError, PermanentError)):
-                raise result
-        except BaseException as error:
-            if isinstance(error, GeneratorExit) or ends_process(error):
-                raise
-            if isinstance(error, QueenError) and hasattr(error, "_read") and is_temporary(error):
-                job.cancelled = True  # It is released once keys can be read again.
-                with suppress(QueenError):
-                    await self._send(error._read, lambda error: is_temporary(error) and not self._closing)
-            if not job.cancelled:
-                return self._report_failure(job, error)
-        finally:
-            job._is_closed = True
-
-    def _start_in_thread(self, job):
-        try:
-            return self._threads.run(partial(copy_context().run, call_in_thread, self._handler.call, job))
-        except RuntimeError:
-            # While the interpreter waits for the running handlers, every further job would fail.
-            # No public flag shows this, and the main thread still counts as alive.
-            if concurrent.futures.thread._shutdown:
-                log.warning("%r: the worker stops, because the main thread has ended", self._queue)
-                job.cancelled = True
-                self._stop(monotonic() + CLOSE_TIMEOUT_S)
-            raise
-
-    def _report_failure(self, job, error):
-        """Logs the error. Returns the failure, with its text in a form that the broker can store."""
-        text = describe(error)[:ERROR_CHARACTERS_MAX].replace("\0", "?").encode(errors="replace").decode()
-        kind = type(error).__name__
-        log.error("%r: %s failed with %s: %s", self._queue, describe_job(job), kind, text, exc_info=error)
-        return {"status": "dlq" if isinstance(error, PermanentError) else "failed", "error": text}
+    def _on_main_thread_ended(self):
+        log.warning("%r: the worker stops, because the main thread has ended", self._queue)
+        self._stop(monotonic() + CLOSE_TIMEOUT_S)
 
     def _on_stopping(self):
-        self._connection.loop.call_later(LAST_POP_S, self._task.cancel)
+        self._task.cancel()  # The broker takes back any messages that are on their way to its pop.
+
+    def _has_unacked_jobs(self):
+        """The end of `asyncio.run` cancels the task for acks together with the handlers."""
+        return self._used_slots and not self._acks_task.done()
 
     async def _finish(self):
         await asyncio.wait([self._task])
-        await wait_while(lambda: self._batches and monotonic() < self._close_deadline, inf)
-        if self._batches:
-            log.warning("%r: close timed out; unfinished jobs: %d", self._queue, len(self._batches))
+        await wait_while(lambda: self._has_unacked_jobs() and monotonic() < self._close_deadline, inf)
+        if self._has_unacked_jobs():
+            log.warning("%r: close timed out; unfinished jobs: %d", self._queue, self._used_slots)
         self._abandoned.set_result(None)
-        for ended in self._running.values():
-            wake(ended)
-        await wait_while(lambda: self._batches, monotonic() + RELEASE_TIMEOUT_S)
-        for task in self._batches:
+        self._runner.abandon()
+        await wait_while(self._has_unacked_jobs, monotonic() + RELEASE_TIMEOUT_S)
+        for task in self._tasks:
             task.cancel()
-        if self._threads:
-            self._threads.close()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
 
 
 class EphemeralWorker(Worker):
     """A lease cannot be extended, so a message can be delivered again while its job runs, or after it has ended."""
 
     def __init__(self, connection, queue, handler, concurrency, group, blocking, timeout):
+        self._query = with_query("", {"queue": queue, "group": group})
         super().__init__(connection, queue, handler, concurrency, group, blocking, timeout)
-        self._acks = SharedAcks(self._send_acks)
+        self._names = present(queue=queue, group=group)
         self._deliveries = {}  # By id, the newest delivery of each message whose job has not ended.
         self._completed = OrderedDict()  # An ordered set of ids.
         # Each slot can complete one job while an ack is in flight, and another during the pop that crosses it.
         self._completed_max = COMPLETED_IDS_MIN + 2 * self._concurrency
 
     def _pop_request(self, slots, wait):
-        query = {"queue": self._queue, "group": self._group, "batch": slots}
-        return Request("GET", f"{API}/ephemeral/pop", query=query, is_idempotent=True, wait=wait)
+        return Request("GET", f"{API}/ephemeral/pop{self._query}&batch={slots}", is_idempotent=True, wait=wait)
 
     def _dispatch(self, messages):
+        deliveries, on_end = self._deliveries, self._on_job_ended
         for message in messages:
-            if message["id"] in self._completed:
-                self._start_batch(self._acks.send(ephemeral_ack(message, "completed")))
+            id = message["id"]
+            is_new = id not in deliveries
+            self._used_slots += is_new
+            if id in self._completed:
+                self._acks.add(ephemeral_ack(message, "completed"))
                 continue
-            if message["id"] not in self._deliveries:
-                self._start_batch(self._run_job(message))
-            self._deliveries[message["id"]] = message
+            deliveries[id] = message
+            if is_new:
+                job = EphemeralJob(message["payload"], partition=message["partition"], key=id)
+                job.attempt = message["attempts"]
+                job._id = id  # The handler can change `key`.
+                if self._isolation.try_enter(job):
+                    self._runner.start(job, on_end)
+                else:
+                    self._start_task(self._run_after_suspects(job))
 
-    async def _run_job(self, message):
-        job = EphemeralJob(message["payload"], partition=message["partition"], key=message["id"])
-        job.attempt = message["attempts"]
-        try:
-            may_start = await self._isolation.enter(job, lambda: self._closing)
-            failure = await self._handle(job) if may_start else RETRY
-        finally:
-            self._isolation.leave(job)
-            # This precedes the ack, because the retry of a failure can arrive before the ack's response.
-            newest = self._deliveries.pop(message["id"])
+    async def _run_after_suspects(self, job):
+        if await self._isolation.enter(job, lambda: self._closing):
+            self._runner.start(job, self._on_job_ended)
+        else:
+            self._on_job_ended(job, RETRY)
+
+    def _on_job_ended(self, job, failure):
+        id = job._id
+        self._isolation.leave(job)
+        # This precedes the ack, because the retry of a failure can arrive before the ack's response.
+        newest = self._deliveries.pop(id)
+        if failure is NOT_STOPPED:
+            self._report_missing_ack(not_stopped_error(job))
+            return self._free_slots(1)
         self._failures = self._failures + 1 if failure else 0
         # Without dead letters, only completing a job ends its retries.
-        status = "failed" if failure and failure["status"] != "dlq" else "completed"
-        if status == "completed":
-            self._completed[message["id"]] = None
-            if len(self._completed) > self._completed_max:
-                self._completed.popitem(last=False)
-        is_lost = await self._acks.send(ephemeral_ack(newest, status))
-        if is_lost:
-            log.warning("%r: lost the lease of job %s; raise the queue's leaseSeconds", self._queue, job.key)
+        if failure and failure["status"] != "dlq":
+            return self._acks.add(ephemeral_ack(newest, "failed"))
+        self._completed[id] = None
+        if len(self._completed) > self._completed_max:
+            self._completed.popitem(False)
+        self._acks.add(ephemeral_ack(newest, "completed"))
 
     async def _send_acks(self, acks):
-        """Returns for each ack whether its lease was lost."""
-        body = present(queue=self._queue, acks=acks, group=self._group)
-        request = Request("POST", f"{API}/ephemeral/ack", body, is_idempotent=True)
-        results = (await self._send(request))["results"]
-        return [result["outcome"] == "unknown" and not request.may_have_run for result in results]
+        """Unless a job has failed, the request also pops a message for each of the slots that it frees."""
+        target = f"{API}/ephemeral/ack"
+        if self._may_pop_with_acks() and not self._failures and not any("attempts" in ack for ack in acks):
+            target += f"/next{self._query}&batch={len(acks)}"
+        request = Request("POST", target, self._names | {"acks": acks}, is_idempotent=True)
+        try:
+            response = await self._repeat(self._connection.requests.attempt, request)
+            self._dispatch(response.get("messages", ()))
+            for ack, result in zip(acks, response["results"], strict=True):
+                if result["outcome"] == "unknown" and not request.may_have_run:
+                    self._report_lost_lease(ack["id"])
+        except Exception as error:
+            for _ in acks:
+                self._report_missing_ack(error)
+        self._free_slots(len(acks))
+
+    def _report_lost_lease(self, id):
+        log.warning("%r: lost the lease of job %s; raise the queue's leaseSeconds", self._queue, id)
 
 
 class DurableWorker(Worker):
@@ -355,20 +303,25 @@ class DurableWorker(Worker):
         if not 0 < lease < inf:
             raise ValueError("lease must be a positive number of seconds")
         self._lease_s = ceil(lease)
-        self._query = {"consumerGroup": group, "leaseSeconds": self._lease_s, "autopilot": True}
-        self._next_target = Request("POST", f"{API}/ack/next/{segment(queue)}", query=self._query).target
-        # Failures are sent alone, because the broker treats several in one request as a failed batch.
-        self._completions = SharedAcks(self._send_completions)
+        self._query = with_query("", {"consumerGroup": group, "leaseSeconds": self._lease_s, "autopilot": True})
+        self._next_target = f"{API}/ack/next/{segment(queue)}{self._query}"
+        self._extension_limit = asyncio.Semaphore(REQUESTS_MAX)
         self._commits = SharedCommits(connection.loop, lambda commit: self._send(commit, lambda _: False))
         super().__init__(connection, queue, handler, concurrency, group, blocking, timeout)
 
     def _pop_request(self, slots, wait):
-        query = self._query | {"subscriptionMode": "all", "partitions": slots}
-        return Request("GET", f"{API}/pop/queue/{segment(self._queue)}", query=query, is_idempotent=True, wait=wait)
+        target = f"{API}/pop/queue/{segment(self._queue)}{self._query}&subscriptionMode=all&partitions={slots}"
+        return Request("GET", target, is_idempotent=True, wait=wait)
 
     def _dispatch(self, messages):
         for batch in self._split(messages):
-            self._start_batch(self._run_slot(batch))
+            self._used_slots += 1
+            self._start_task(self._run_slot(batch)).add_done_callback(self._on_slot_ended)
+
+    def _on_slot_ended(self, task):
+        self._free_slots(1)
+        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+            self._report_missing_ack(error)
 
     def _split(self, messages):
         """Yields the messages of each partition, with their lease."""
@@ -394,9 +347,13 @@ class DurableWorker(Worker):
         """Cancels the jobs that the lease has lost. Returns whether it still holds any."""
         body = {"seconds": self._lease_s, **fields}
         request = Request("POST", f"{API}/lease/{lease.id}/extend", body, is_idempotent=True)
-        response = await self._send(request, should_repeat, self._lease_request_limit)
+        response = await self._repeat(self._attempt_extension, request, should_repeat)
         lease.update(response["partitions"])
         return response["success"]
+
+    async def _attempt_extension(self, request):
+        async with self._extension_limit:
+            return await self._connection.renewals.attempt(request)
 
     async def _run_batch(self, messages, lease):
         """Returns the slot's next batch, if the last ack has popped one."""
@@ -421,7 +378,7 @@ class DurableWorker(Worker):
                 except Exception as error:
                     if isinstance(error, QueenError) and is_temporary(error):  # The worker is closing.
                         return await self._release(messages[index:], lease)
-                    failure = self._report_failure(job, error)
+                    failure = self._runner.report_failure(job, error)
             if failure:
                 return await self._release(messages[index:], lease, failure)
         return next_batch
@@ -445,6 +402,21 @@ class DurableWorker(Worker):
         await self._set_expired_leases(message, lease, 0)
         return failure
 
+    async def _handle(self, job, lease, message):
+        """Returns the job's failure, or None. Cancels the job if `lease` loses its `message`."""
+        ended = self._connection.loop.create_future()
+        run = self._runner.start(job, lambda _, failure: resolve(ended, failure))
+        lease.watch(message, partial(self._on_lease_lost, run))
+        if (failure := await ended) is NOT_STOPPED:
+            raise not_stopped_error(job)
+        return failure
+
+    def _on_lease_lost(self, run):
+        if self._runner.is_cancellable(run):
+            if not run.job.cancelled:
+                log.warning(LEASE_LOST, self._queue, run.job.key)
+            self._runner.cancel(run, RETRY)
+
     async def _set_expired_leases(self, message, lease, count):
         await self._extend(lease, expiredLeases={message["partitionId"]: count})
 
@@ -454,7 +426,10 @@ class DurableWorker(Worker):
             is_acked, may_have_run = await self._commits.send(writes, ack)
             next_batch = None
         else:
-            is_acked, may_have_run, next_batch = await self._completions.send((ack, is_last))
+            # Failures are sent alone, because the broker treats several in one request as a failed batch.
+            outcome = self._connection.loop.create_future()
+            self._acks.add((ack, is_last, outcome))
+            is_acked, may_have_run, next_batch = await outcome
         if is_acked:
             return True, next_batch
         # After a shared request has failed, the commit is repeated alone, so that any error is this job's own.
@@ -468,34 +443,31 @@ class DurableWorker(Worker):
             return True, None
         return await self._commit([], ack, is_last)  # Its once marker exists.
 
-    async def _send_completions(self, completions):
+    async def _send_acks(self, completions):
         """Takes each ack with whether it ends its batch. The request also pops a batch for each of those slots.
 
-        Returns for each whether it has succeeded, whether an attempt had an unknown outcome, and the next batch.
+        Resolves the future of each with whether it has succeeded, whether an attempt had an unknown outcome,
+        and the next batch.
         """
-        slots = 0 if self._closing or self._isolation.suspects else sum(is_last for _, is_last in completions)
+        slots = sum(is_last for _, is_last, _ in completions) if self._may_pop_with_acks() else 0
         target = f"{self._next_target}&partitions={slots}" if slots else f"{API}/ack/batch"
-        request = Request("POST", target, {"acknowledgments": [ack for ack, _ in completions]}, is_idempotent=True)
-        if slots:  # It gets the time of a pop, because the jobs in an unread response would stay leased.
-            request.wait = POLL_S
+        request = Request("POST", target, {"acknowledgments": [ack for ack, _, _ in completions]}, is_idempotent=True)
+        if slots:  # It gets the time of a pop, because a repeat finds that its leases have ended, and pops nothing.
+            request.attempt_timeout += POLL_S
         accepted, messages = set(), []
         with suppress(Exception):  # Any of the acks may have caused it.
-            response = await self._send(request)
+            response = await self._repeat(self._connection.requests.attempt, request)
             results, messages = (response["results"], response["messages"]) if slots else (response, [])
             # This includes a no-op: the lease is still held, and an earlier attempt has completed the job.
             accepted = {result["index"] for result in results if result["success"]}
         batches = self._split(messages)  # There are none unless all acks are accepted.
-        return [
-            (index in accepted, request.may_have_run, next(batches, None) if is_last else None)
-            for index, (_, is_last) in enumerate(completions)
-        ]
+        for index, (_, is_last, outcome) in enumerate(completions):
+            resolve(outcome, (index in accepted, request.may_have_run, next(batches, None) if is_last else None))
 
     async def _release(self, messages, lease, failure=RETRY):
         """Returns the rest of a batch to the queue. The first message has the failure, which RETRY does not count."""
         ack = durable_ack(messages[0]) | failure
         if failure is RETRY:
-            if self._closing:  # This worker's last pop would receive them again.
-                await asyncio.wait([self._task])
             # The broker counts a message that is returned on its own towards `maxDeliveries`.
             result, _ = await self._ack([ack, ack])
         else:

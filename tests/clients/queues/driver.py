@@ -186,6 +186,8 @@ def execute(call, method, arguments, options):
             return call(list if IS_SYNC else to_list, attrgetter(method)(client)(*arguments, **options))
         case "serve_label":
             call(client.serve, arguments[0], route(arguments[1]), **options)
+        case "set_token":
+            client.set_token(*arguments)
         case "subscribe":
             call(client.subscribe, *arguments)
         case "work" | "ephemeral.work":

@@ -1,5 +1,6 @@
 """A broker and a proxy, both of which a test can make fail."""
 
+import json
 import os
 import re
 import select
@@ -91,8 +92,8 @@ def cluster(size, **settings):
 class Proxy(socketserver.ThreadingTCPServer):
     """Forwards connections to a broker. Patterns are regular expressions for `METHOD /path?query`.
 
-    `requests`, `count`, `blocked`, `held`, `held_response`, `unknown_fields` and `lose_response` treat a request
-    in a session like one over HTTP. The handshake of a session is the request `GET /api/v1/ephemeral/session`.
+    `requests`, `count`, `blocked`, `held`, `held_response`, `unknown_fields`, `reject` and `lose_response` treat a
+    request in a session like one over HTTP. The handshake of a session is the request `GET /api/v1/ephemeral/session`.
     In a session, other frames overtake a held request or response. A blocked request or a lost response ends the
     whole session, and cancels its other pops. A held request still reaches the broker after its client has left.
 
@@ -121,6 +122,7 @@ class Proxy(socketserver.ThreadingTCPServer):
         self.pending_loss = None
         # Removes the `Upgrade` header, as a proxy without WebSockets does.
         self.strips_upgrade = False
+        self.rejections = []
         self.sessions = []
         self.receipts, self.cancellations = [], []
         threading.Thread(target=self.serve_forever, args=[0.02]).start()
@@ -135,6 +137,14 @@ class Proxy(socketserver.ThreadingTCPServer):
 
     def count(self, pattern):
         return sum(bool(re.search(pattern, request)) for request in self.requests)
+
+    def reject(self, pattern, status, error, count=1):
+        """Answers the next `count` matching requests with this status and JSON body."""
+        self.rejections += [(pattern, status, json.dumps(error).encode())] * count
+
+    def rejection_of(self, request):
+        """Returns the status and body, or None."""
+        return self.rejections.pop(0)[1:] if self.rejections and re.search(self.rejections[0][0], request) else None
 
     def send_reconnect(self):
         """Sends the frame of a broker that is stopping."""
@@ -196,6 +206,9 @@ class Proxy(socketserver.ThreadingTCPServer):
                 request = line[1].decode()
                 if not self.admits(request):
                     return
+                if rejection := self.rejection_of(request):
+                    head = "HTTP/1.1 %d No\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n"
+                    return client.sendall((head % rejection[0]).encode() + rejection[1])
                 while self.holds_request(request):
                     time.sleep(0.1)
                 if self.strips_upgrade:

@@ -10,6 +10,7 @@ from harness.frames import (
     BINARY,
     CANCEL_REQUEST,
     CLOSE,
+    JSON,
     RECEIPT,
     REQUEST,
     RESPONSE,
@@ -93,6 +94,10 @@ class SessionRelay:
                 if not self.proxy.admits(self.requests[frame.id]):
                     self.forward_requests(frames)
                     self.abort()
+                if rejection := self.proxy.rejection_of(self.requests[frame.id]):
+                    status, body = rejection
+                    self.send_to_client(BINARY, Frame(RESPONSE, JSON, frame.id, value=status, payload=body).encode())
+                    continue
                 self.unanswered.add(frame.id)
                 frame = frame._replace(payload=self.proxy.with_unknown_fields(frame.payload))
             elif frame.kind in (RECEIPT, CANCEL_REQUEST):

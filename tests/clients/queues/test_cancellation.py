@@ -11,7 +11,7 @@ import pytest
 from harness import HOST
 from queen_rpc import Client, SyncClient
 from queen_rpc._calls import Call
-from queen_rpc._pool import Pool
+from queen_rpc._exchanges import Exchange
 from queen_rpc._timers import with_timeout
 from servers import LONG
 
@@ -85,6 +85,7 @@ OPERATIONS = {
     "push": lambda client, name: client.push(name, 1, timeout=LONG),
     "push_without_a_slot": push_twice,
     "kv": lambda client, name: client.kv.get(name, "key", timeout=LONG),
+    "http": lambda client, name: client.http("GET", "/livez", timeout=LONG),
     "long_poll": lambda client, name: client.ephemeral.pop(name, wait=0.001, timeout=LONG),
     "work": run_job,
     "ephemeral_work": lambda client, name: run_job(client.ephemeral, name),
@@ -180,19 +181,19 @@ async def check_and_close(client):
 @pytest.fixture
 def sent(monkeypatch):
     """The calls, publishes and pushes that clients have begun to send."""
-    sent, send, exchange = [], Call.send, Pool.exchange
+    sent, send, send_request = [], Call.send, Exchange.send
 
     def record_call(call, *arguments):
         sent.append(call.name + str(call.body).encode())
         send(call, *arguments)
 
-    def record_push(pool, url, request, *arguments):
-        if request.target.endswith("/push"):
-            sent.append(request.body)
-        return exchange(pool, url, request, *arguments)
+    def record_push(exchange, *arguments):
+        if exchange.request.target.endswith("/push"):
+            sent.append(exchange.request.body)
+        send_request(exchange, *arguments)
 
     monkeypatch.setattr(Call, "send", record_call)
-    monkeypatch.setattr(Pool, "exchange", record_push)
+    monkeypatch.setattr(Exchange, "send", record_push)
     return sent
 
 
@@ -214,8 +215,7 @@ def echo(servers):
 @pytest.mark.parametrize("token", ["first_token", "renewal"])
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_interrupted_operation_ends(broker, name, sent, monkeypatch, operation, token, interruption):
-    monkeypatch.setattr("queen_rpc._http.REQUESTS_MAX", 1)
-    monkeypatch.setattr("queen_rpc._workers.LAST_POP_S", 0)
+    monkeypatch.setattr("queen_rpc._exchanges.REQUESTS_MAX", 1)
     errors = []
     for iterations in count(1):
         client, own_name = Client(broker.url, token=get_token), f"{name}-{iterations}"
@@ -232,12 +232,12 @@ def test_interrupted_operation_ends(broker, name, sent, monkeypatch, operation, 
 
 def test_request_of_a_burst_waits_for_a_slot_only_until_its_timeout(monkeypatch):
     async def main(client):
-        _, second = [asyncio.create_task(client.push("q", 1, timeout=it)) for it in (2 * LONG, 0.3)]
+        _, second = [asyncio.create_task(client.http("POST", "/", timeout=it)) for it in (2 * LONG, 0.3)]
         await asyncio.wait([second], timeout=LONG)
         assert "not sent, because 1 requests are in progress" in str(second.exception())
 
     monkeypatch.setattr("queen_rpc._http.REQUESTS_MAX", 1)
-    monkeypatch.setattr("queen_rpc._http.ATTEMPT_TIMEOUT_MIN_S", 2 * LONG)
+    monkeypatch.setattr("queen_rpc._request.ATTEMPT_TIMEOUT_MIN_S", 2 * LONG)
     with socket.create_server((HOST, 0)) as silent:
         asyncio.run(main(Client(f"http://{HOST}:{silent.getsockname()[1]}")))
 

@@ -68,18 +68,17 @@ def fixed_response(status, content_type, body):
             server.shutdown()
 
 
-def test_failover_passes_a_broker_that_cannot_reach_the_owner(connect, broker, name):
-    body = '{"error": "no link", "code": "ephemeral_forward_failed", "reason": "not_executed"}'
-    with fixed_response("503 Service Unavailable", "application/json", body) as url:
-        client = connect(QUEEN_URL=f"{url},{broker.url}")
-        assert client.ephemeral.push(name, 1)["pushed"] == 1
+def test_failover_passes_a_broker_that_cannot_reach_the_owner(connect, broker, proxy, name):
+    proxy.reject("/push", 503, {"error": "no link", "code": "ephemeral_forward_failed", "reason": "not_executed"})
+    client = connect(QUEEN_URL=f"{proxy.url},{broker.url}")
+    assert client.ephemeral.push(name, 1, timeout=LONG)["pushed"] == 1
+    assert proxy.count("/push") == 1
 
 
-def test_error_text_does_not_make_an_error_permanent(connect, name):
-    body = '{"error": "the push can never fit", "code": "queue_full"}'
-    with fixed_response("429 Too Many Requests", "application/json", body) as url:
-        with pytest.raises(RemoteError, match="^queue_full: "):
-            connect(QUEEN_URL=url).push(name, 1)
+def test_error_text_does_not_make_an_error_permanent(client, proxy, name):
+    proxy.reject("/push", 429, {"error": "the push can never fit", "code": "queue_full"})
+    with pytest.raises(RemoteError, match="^queue_full: "):
+        client.push(name, 1)
 
 
 def test_push_that_can_never_fit_fails_its_job(client, broker, queue, name):
@@ -93,13 +92,13 @@ def test_push_that_can_never_fit_fails_its_job(client, broker, queue, name):
     assert "can never fit" in letter["errorMessage"]
 
 
-def test_requests_follow_the_session_to_another_broker(connect, broker, proxy, name):
+def test_http_requests_follow_the_session_to_another_broker(connect, broker, proxy, name):
     proxy.blocked = "/session"
     client = connect(QUEEN_URL=f"{proxy.url},{broker.url}")
-    client.ephemeral.push(name, 1)
+    client.http("GET", "/livez", None, timeout=LONG)
     client.serve(name, concurrency=1)
-    client.ephemeral.push(name, 2)
-    assert proxy.count("/push") == 1
+    client.http("GET", "/livez", None, timeout=LONG)
+    assert proxy.count("/livez") == 1
 
 
 @pytest.mark.parametrize(("content_type", "expected"), [("application/json", [1]), ("text/plain", "[1]")])
@@ -117,7 +116,6 @@ def test_web_page_is_not_taken_for_a_result(connect, broker, queue):
         assert broker.stored(queue) == [1]
         worker.work(queue, concurrency=1)
         worker.expect_job(1)
-        worker.wait_for_log("not from a broker")
 
 
 def test_gateway_response_is_not_taken_for_an_error_of_the_broker(connect, broker, queue):
@@ -132,7 +130,7 @@ def test_gateway_response_is_not_taken_for_an_error_of_the_broker(connect, broke
         producer, worker = (connect(QUEEN_URL=",".join([*urls, *urls, broker.url])) for _ in range(2))
         for _ in urls:
             with pytest.raises(RemoteError, match="^outcome_unknown: .*not from a broker"):
-                producer.commit(Writes().push(queue, "not resent"))
+                producer.http("POST", "/api/v1/push", {"items": [{"queue": queue, "payload": "not resent"}]})
         producer.push(queue, "resent", timeout=LONG)
         worker.work(queue, concurrency=1)
         worker.expect_job("resent")

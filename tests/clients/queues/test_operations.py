@@ -251,12 +251,12 @@ def test_calls_need_one_connection(client, proxy, name):
     assert proxy.connections == proxy.count("/session") == 1
 
 
-def test_pushes_open_no_session_and_reuse_connections(client, proxy, name):
+def test_queues_and_keys_need_one_connection(client, proxy, name):
     for number in range(10):
         client.push(name, number)
         client.ephemeral.push(name, number)
-    assert proxy.count("/session") == 0
-    assert proxy.connections < 10
+        client.kv.get(name, "key")
+    assert proxy.connections == proxy.count("/session") == 1
 
 
 def test_requests_beyond_the_limit_wait_except_those_of_workers(client, broker, proxy, queue, name):

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from contextlib import closing
+from contextvars import ContextVar
 from datetime import date
 from enum import Enum
 from textwrap import dedent
@@ -17,7 +18,9 @@ import pytest
 from harness import wait_until
 from pydantic import BaseModel
 from queen_rpc import Client, EphemeralJob, Job, QueenError, SyncClient, Transaction
+from queen_rpc._exchanges import Exchange
 from servers import LONG
+from test_operations import REQUESTS_MAX
 from test_workers import paused
 
 
@@ -153,9 +156,9 @@ PROGRAMS = {
     "repeated_run": """
         client = Client()
         asyncio.run(client.publish(name, 1, timeout=60))
+        asyncio.run(push(client))
+        asyncio.run(push(client))
         assert "aiohttp" not in sys.modules
-        asyncio.run(push(client))
-        asyncio.run(push(client))
     """,
     "exit": """
         import concurrent.futures.thread
@@ -166,9 +169,12 @@ PROGRAMS = {
         client = SyncClient()
         kv = client.kv
         kv.put(name, "key", 1, ttl=None, timeout=60)
-        [inherited] = next(iter(client._client._connections.values())).http.pool.sockets
+        client.http("GET", "/livez", timeout=60)
+        [connection] = client._client._connections.values()
+        session_socket = connection.requests.session.transport.underlying_transport.get_extra_info("socket")
+        [http_socket] = connection.http.pool.sockets
         if not os.fork():
-            assert not stat.S_ISSOCK(os.fstat(inherited.fileno()).st_mode)
+            assert not any(stat.S_ISSOCK(os.fstat(it.fileno()).st_mode) for it in (session_socket, http_socket))
             assert kv.get(name, "key", timeout=60) == 1
         else:
             os.wait()
@@ -214,7 +220,7 @@ def test_program_pushes_and_exits_without_warnings(broker, name, program):
     assert broker.stored(name) == [1, 1]
 
 
-def test_request_fails_if_aiohttp_lacks_its_retry_switch(broker, name, monkeypatch):
+def test_request_fails_if_aiohttp_lacks_its_retry_switch(broker, monkeypatch):
     initialize = aiohttp.ClientSession.__init__
 
     def initialize_without_switch(session, **options):
@@ -223,7 +229,7 @@ def test_request_fails_if_aiohttp_lacks_its_retry_switch(broker, name, monkeypat
 
     monkeypatch.setattr(aiohttp.ClientSession, "__init__", initialize_without_switch)
     with SyncClient(broker.url) as client, pytest.raises(AssertionError, match="aiohttp"):
-        client.push(name, 1)
+        client.http("GET", "/livez")
 
 
 REWORD_EXECUTOR_ERRORS = """
@@ -260,3 +266,56 @@ def test_exit_without_close_spends_no_retry(broker, queue, setup):
         broker.push(queue, "late")
         assert "the worker stops" in process.stderr.readline()
         assert wait_until(lambda: broker.api("GET", f"pop/queue/{queue}"))["messages"][0]["data"] == "late"
+
+
+@pytest.mark.parametrize("auto_ack", [False, True])
+def test_pop_that_is_cancelled_after_its_response_has_arrived_delivers_nothing(broker, name, monkeypatch, auto_ack):
+    async def main():
+        async with Client(broker.url) as client:
+            await client.ephemeral.configure(name, {"leaseSeconds": 3600}, timeout=LONG)
+            await client.ephemeral.push(name, 1, timeout=LONG)
+            pop = asyncio.create_task(client.ephemeral.pop(name, auto_ack=auto_ack, timeout=LONG))
+            with monkeypatch.context() as patch:
+                patch.setattr(Exchange, "on_data", lambda *it, on_data=Exchange.on_data: (on_data(*it), pop.cancel()))
+                await asyncio.wait([pop])
+            assert pop.cancelled()
+            return await client.ephemeral.pop(name, wait=LONG)
+
+    assert [message["attempts"] for message in asyncio.run(main())] == [1]
+
+
+def test_pushes_keep_their_order_through_rejections_and_the_limit_of_requests(broker, proxy, name):
+    count = 300
+
+    async def main():
+        async with Client(proxy.url) as client:
+            await asyncio.gather(*(client.ephemeral.push(name, number, timeout=LONG) for number in range(count)))
+            return await client.ephemeral.pop(name, batch=2 * count, timeout=LONG)
+
+    proxy.reject("/push", 429, {"error": "slow down", "code": "rate_limited"}, count=2 * REQUESTS_MAX)
+    assert [message["payload"] for message in asyncio.run(main())] == list(range(count))
+
+
+def test_jobs_that_share_a_task_have_their_own_variables_and_timeouts(broker, name):
+    variable, seen, cancelled = ContextVar("variable", default=None), {}, []
+
+    async def handler(job):
+        seen[job.payload] = variable.get()
+        if job.payload % 4 == 1:
+            variable.set(job.payload)
+        if job.payload % 4 == 3:
+            try:
+                await asyncio.Event().wait()
+            finally:
+                cancelled.append(job.payload)
+
+    async def main():
+        async with Client(broker.url) as client:
+            await client.ephemeral.configure(name, {"retryLimit": 1}, timeout=LONG)
+            await client.ephemeral.push_many(name, range(12), timeout=LONG)
+            variable.set("worker")
+            await client.ephemeral.work(name, handler, concurrency=12, timeout=0.5)
+            await asyncio.to_thread(wait_until, lambda: len(cancelled) == 3)
+
+    asyncio.run(main())
+    assert (seen, sorted(cancelled)) == (dict.fromkeys(range(12), "worker"), [3, 7, 11])

@@ -208,7 +208,7 @@ async def finished_calls_leave_no_state(url, queue):
         calls += [client.request(queue, number, 60) for number in range(3)]
         await asyncio.gather(*calls, return_exceptions=True)
         connection = client._connection()
-        for state in connection.caller.calls, connection.session.calls:
+        for state in connection.caller.calls, connection.caller.session.calls:
             check.assertEqual(state, {})
 
 

@@ -321,7 +321,7 @@ def test_token_function_is_retried_and_renewed_without_blocking(secured_url):
         assert client.request("q", None, LONG) == "ada"
         tokens.put(renewed := make_token(600))
         (connection,) = client._client._connections.values()
-        wait_until(lambda: connection.session.token == renewed)
+        wait_until(lambda: connection.caller.session.token == renewed)
 
 
 def test_rejected_token_of_an_async_function_is_replaced(secured_url):
@@ -357,7 +357,7 @@ def test_event_loops_share_a_token_until_it_is_due(secured_url):
 
 def test_new_event_loop_calls_a_token_function_that_has_failed(secured_url):
     async def connect():
-        await client._connection().connect()
+        await client._connection().caller.connect()
 
     tokens = []
     client = Client(secured_url, token=tokens.pop)
@@ -426,7 +426,7 @@ def test_close_lets_a_cancelled_token_function_clean_up():
 
         started, ended = asyncio.Event(), asyncio.Event()
         async with Client(token=get_token) as client:
-            client._connection().is_session_needed.set()
+            client._connection().caller.start_attempt()
             await started.wait()
         assert ended.is_set()
 
@@ -464,15 +464,15 @@ def test_previous_token_opens_sessions_while_its_renewal_fails(secured_url, monk
             connection = client._connection()
             await start_renewal(connection.tokens)
             with patch.object(connection.tokens, "refresh", wraps=connection.tokens.refresh) as refresh:
-                connection.session.abort("lost")
+                connection.caller.session.abort("lost")
                 assert await client.members("q", LONG) == []
             assert not (hangs and refresh.called), "the session has waited for the renewal"
             await client.ephemeral.push("jobs", 1, timeout=LONG)
             tokens.append(renewed := make_token(599))
-            await asyncio.to_thread(wait_until, lambda: connection.session.token == renewed)
+            await asyncio.to_thread(wait_until, lambda: connection.caller.session.token == renewed)
             if hangs:  # `close` must cancel a renewal that has started without a session.
                 connection.settings.token_due_at = 0
-                connection.session.abort("lost")
+                connection.caller.session.abort("lost")
                 await client.members("q", LONG)
                 await start_renewal(connection.tokens)
         loop = asyncio.get_running_loop()
@@ -483,7 +483,7 @@ def test_previous_token_opens_sessions_while_its_renewal_fails(secured_url, monk
 
 def test_errors_name_the_failed_renewal_once_the_token_is_rejected(secured_url, monkeypatch):
     monkeypatch.setattr("queen_rpc._tokens.TokenSource.retry_delay_s", lambda _: 10 * LONG)
-    monkeypatch.setattr("queen_rpc._http.RETRY_TIME_MIN_S", LONG)  # The first error is final.
+    monkeypatch.setattr("queen_rpc._request.RETRY_TIME_MIN_S", LONG)  # The first error is final.
 
     def get_token():
         raise OSError("signed out")
@@ -491,7 +491,7 @@ def test_errors_name_the_failed_renewal_once_the_token_is_rejected(secured_url, 
     async def main():
         async with Client(secured_url, token=get_token) as client:
             client.set_token("expired")
-            for operation in client._connection().connect, lambda: client.ephemeral.push("q", 1, timeout=LONG):
+            for operation in client._connection().caller.connect, lambda: client.ephemeral.push("q", 1, timeout=LONG):
                 with pytest.raises(QueenError, match="unavailable.*cannot get a token.*signed out"):
                     await operation()
 
@@ -505,10 +505,10 @@ def test_token_that_is_accepted_after_a_rejection_survives_a_failed_renewal(secu
         async with Client(secured_url, token=tokens.pop) as client:
             connection = client._connection()
             connection.http.rejected_token = tokens[0]
-            await client.ephemeral.push("q", 1, timeout=LONG)
+            await client.http("GET", "/api/v1/ephemeral/queues", timeout=LONG)
             connection.settings.token_due_at = 0
             await connection.tokens.refresh()
-            await client.ephemeral.push("q", 2, timeout=LONG)
+            await client.http("GET", "/api/v1/ephemeral/queues", timeout=LONG)
 
     asyncio.run(main())
 
@@ -516,7 +516,7 @@ def test_token_that_is_accepted_after_a_rejection_survives_a_failed_renewal(secu
 def test_run_fails_when_a_fixed_token_is_rejected(secured_url):
     async def reconnect_with(token):
         client.set_token(token)
-        client._client._connection().session.abort("lost")
+        client._client._connection().caller.session.abort("lost")
 
     with ThreadPoolExecutor() as threads, SyncClient(secured_url, token=make_token(600)) as client:
         client.serve("q", print, concurrency=1)
@@ -540,7 +540,7 @@ def test_token_file_is_read_again_while_run_continues(secured_url, tmp_path, mon
         wait_until(lambda: not code_of(client.members, "q"))
         path.write_text(renewed := make_token(600))
         (connection,) = client._client._connections.values()
-        wait_until(lambda: connection.session.token == renewed)
+        wait_until(lambda: connection.caller.session.token == renewed)
         assert not running.done()
 
 
@@ -849,7 +849,7 @@ def test_context_of_the_first_call_reaches_no_handler_or_callback(queen_url):
 
     async def lose_session():
         user.set("bob")
-        client._client._connection().session.abort("lost")
+        client._client._connection().caller.session.abort("lost")
 
     with SyncClient(queen_url, token=lambda: record() or "x", on_connected=record, on_disconnected=record) as client:
         contextvars.Context().run(first_call)

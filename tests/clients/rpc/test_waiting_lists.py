@@ -116,7 +116,7 @@ def test_waiting_calls_and_streams_move_to_the_next_session(queen_url):
         parts = asyncio.ensure_future(stream(client))
         waiting = start(client, "q", range(100))
         await rejections(client, 101)
-        client._connection().session.abort("a test")
+        client._connection().caller.session.abort("a test")
         assert {error.code for error in await asyncio.gather(*sent, return_exceptions=True)} == {"outcome_unknown"}
         await serve(other)
         assert (await asyncio.gather(*waiting), await parts) == (list(range(100)), ["part"])

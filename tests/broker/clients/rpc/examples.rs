@@ -34,5 +34,8 @@ fn examples_print_the_expected_output() {
         for (name, expected) in EXAMPLES {
             assert_eq!(run(language, name, &broker.url()).trim(), expected);
         }
+        if matches!(language, Language::Rust) {
+            assert_eq!(run(language, "jobs", &broker.url()), "resized cat.png\nresized dog.png\n");
+        }
     });
 }

@@ -26,7 +26,7 @@ pub(super) const TEMPORARY_ERRORS: [(u16, &str); 5] = [
     (503, "ephemeral_unavailable"),
 ];
 /// Numbered from 1.
-const TYPES: [&str; 11] = [
+const TYPES: [&str; 15] = [
     "call",
     "reply",
     "error",
@@ -38,6 +38,10 @@ const TYPES: [&str; 11] = [
     "publish",
     "message",
     "gap",
+    "request",
+    "response",
+    "receipt",
+    "cancel-request",
 ];
 
 pub(super) fn encode(frame: &Value) -> Vec<u8> {

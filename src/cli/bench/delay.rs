@@ -21,7 +21,7 @@ pub(super) enum Distribution {
 
 #[derive(Args, Clone, Copy)]
 pub(super) struct HandlerDelay {
-    /// For request: how long a handler waits before it replies [default: no wait]
+    /// For request and work: how long a handler waits [default: no wait]
     #[arg(long, value_parser = bounded_duration)]
     handler_delay: Option<Duration>,
     /// How the handler delay varies between calls

@@ -30,6 +30,8 @@ use super::{CliError, CliResult};
 
 /// The broker deletes the queues of a killed run after this time.
 const QUEUE_EXPIRES_MS: u64 = 60_000;
+/// Nothing consumes the messages of `push`, so its queues keep only the newest.
+const PUSH_QUEUE_LENGTH: usize = 100;
 /// An operation that takes longer is an error.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECTIONS_PER_THREAD: usize = 4;
@@ -40,8 +42,18 @@ enum Workload {
     Request,
     /// Publish over sessions, and wait until all subscribers have each message
     FanOut,
+    /// Push single messages to ephemeral queues over sessions
+    Push,
+    /// Push likewise, and wait until a worker has handled each message
+    Work,
     /// Push, pop and ack batches over HTTP
     PushPop,
+}
+
+impl Workload {
+    fn has_handlers(self) -> bool {
+        matches!(self, Workload::Request | Workload::Work)
+    }
 }
 
 #[derive(Args)]
@@ -71,13 +83,13 @@ pub(super) struct BenchArgs {
     /// For push-pop: messages per request [default: 100]
     #[arg(long, value_parser = count(10_000))]
     batch: Option<usize>,
-    /// For request and fan-out: the most messages in progress per connection
+    /// Except for push-pop: the most messages in progress per connection
     #[arg(long, default_value = "16", value_parser = count(65_536))]
     in_flight: usize,
-    /// For request: workers per service, each on another connection
+    /// For request and work: workers per service or queue, each on another connection
     #[arg(long, default_value = "1", value_parser = count(1024))]
     workers: usize,
-    /// For request: the calls that a worker runs at once [default: --in-flight]
+    /// For request and work: the handlers that a worker runs at once [default: --in-flight]
     #[arg(long, value_parser = count(65_536))]
     slots: Option<usize>,
     #[command(flatten)]
@@ -133,7 +145,7 @@ pub(super) fn run(client: &Client, args: &BenchArgs, signals: &Signals) -> CliRe
         return Err(CliError::Usage("--batch applies only to `queen bench push-pop`".to_owned()));
     }
     let threads = if is_push_pop { connections } else { threads.min(connections) };
-    // The other workloads have subscriptions, which keep their queues from expiring.
+    // The other workloads have consumers, which keep their queues from expiring.
     let idle_s = args.interval_s().unwrap_or(0.0) * (connections * args.queues) as f64;
     if is_push_pop && idle_s.min(args.duration.as_secs_f64()) > QUEUE_EXPIRES_MS as f64 / 2000.0 {
         let message = "idle queues would expire; raise --rate, or lower --batch or --connections";
@@ -177,11 +189,15 @@ pub(super) fn run(client: &Client, args: &BenchArgs, signals: &Signals) -> CliRe
 fn measure(client: &Client, worker: &mut Worker<'_>, queues: &mut Vec<String>) -> CliResult {
     let args = worker.run.args;
     let path = if client.options.ephemeral { "ephemeral/configure" } else { "configure" };
+    let mut options = json!({"queueExpiresMs": QUEUE_EXPIRES_MS});
+    if args.workload == Workload::Push {
+        options["policy"] = "dropOldest".into();
+        options["maxLength"] = PUSH_QUEUE_LENGTH.into();
+    }
     for _ in 0..worker.connections() * args.queues {
         worker.run.signals.check()?;
         let queue = format!("bench-{}", Uuid::new_v4().simple());
-        let body = json!({"queue": queue, "options": {"queueExpiresMs": QUEUE_EXPIRES_MS}});
-        client.post::<Value>(path, body)?;
+        client.post::<Value>(path, json!({"queue": queue, "options": options}))?;
         queues.push(queue);
     }
     if args.workload == Workload::PushPop {

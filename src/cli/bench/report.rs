@@ -33,13 +33,15 @@ pub(super) fn print(options: &Options, run: &BenchRun<'_>, total: &Measurements)
     let rate_reached = interval_s.map(|interval_s| {
         total.operations as f64 * interval_s >= args.duration.as_secs_f64() * RATE_REACHED_SHARE
     });
+    let is_uneven = args.delay.distribution == Distribution::Uneven;
     let operations: &[&str] = match args.workload {
         Workload::PushPop => &["push", "pop", "ack"],
-        Workload::Request if args.delay.distribution == Distribution::Uneven => {
-            &["request", "slow request"]
-        }
+        Workload::Request if is_uneven => &["request", "slow request"],
+        Workload::Work if is_uneven => &["work", "slow work"],
         Workload::Request => &["request"],
         Workload::FanOut => &["fan-out"],
+        Workload::Push => &["push"],
+        Workload::Work => &["work"],
     };
     let rows = operations.iter().zip(&total.latencies_us).map(|(operation, latencies)| {
         let [p50, p90, p99, p999] =
@@ -81,7 +83,7 @@ fn summary(run: &BenchRun<'_>, total: &Measurements, errors: u64) -> String {
     let noun = match run.args.workload {
         Workload::Request => "service",
         Workload::FanOut => "topic",
-        Workload::PushPop => "queue",
+        Workload::Push | Workload::Work | Workload::PushPop => "queue",
     };
     let mut text = format!(
         "\n{} in {:.1} s, {}. {}, {}, {}",
@@ -94,7 +96,7 @@ fn summary(run: &BenchRun<'_>, total: &Measurements, errors: u64) -> String {
     );
     if run.args.workload == Workload::FanOut {
         text += &format!(" with {} each", count(run.args.subscribers as u64, "subscriber"));
-    } else if run.args.workload == Workload::Request {
+    } else if run.args.workload.has_handlers() {
         text += &format!(" with {} each", count(run.args.workers as u64, "worker"));
     }
     if errors > 0 {

@@ -1,4 +1,4 @@
-//! The `request` and `fan-out` workloads, which use the Rust library.
+//! The `request`, `fan-out`, `push` and `work` workloads, which use the Rust library.
 //!
 //! Each sending connection has its own queues. Each of their workers or subscribers has a further
 //! connection on the same thread.
@@ -9,15 +9,19 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use queen_rpc::{Client, Error, Event, RequestOptions, Subscription};
+use queen_rpc::{
+    Client, Error, Event, PopOptions, PushOptions, QueueMessage, RequestOptions, Service,
+    Subscription,
+};
 use serde_json::value::RawValue;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
+use super::delay::HandlerDelay;
 use super::measurements::Failure;
 use super::worker::{Worker, sleep_towards};
-use super::{BenchArgs, TIMEOUT, Workload};
+use super::{BenchArgs, QUEUE_EXPIRES_MS, TIMEOUT, Workload};
 use crate::args::Options;
 use crate::{CliError, CliResult};
 
@@ -73,8 +77,7 @@ async fn send_all(worker: &mut Worker<'_>, senders: &[Arc<Sender>]) {
         let index = free.pop_front().expect("the previous iteration waited for a free entry");
         let sender = Arc::clone(&senders[index]);
         let payload = args.payload(worker.measurements.operations);
-        let row =
-            usize::from(args.workload == Workload::Request && args.delay.is_slow(payload.get()));
+        let row = usize::from(args.workload.has_handlers() && args.delay.is_slow(payload.get()));
         let due = args.rate.map(|_| due);
         operations.spawn(async move {
             let started = due.unwrap_or_else(Instant::now);
@@ -107,13 +110,47 @@ fn record(worker: &mut Worker<'_>, joined: Result<(usize, Timed), JoinError>) ->
     index
 }
 
-/// The tasks of responders and subscribers, which close when `stop` changes.
+/// The tasks of workers and subscribers, which close when `stop` changes.
 struct Consumers {
     tasks: JoinSet<()>,
     stop: watch::Sender<()>,
 }
 
-/// The published payloads in progress. Each subscriber that receives one sends its own index.
+impl Consumers {
+    fn add_worker(&mut self, service: Service) {
+        let mut stop = self.stop.subscribe();
+        self.tasks.spawn(async move {
+            let _ = stop.changed().await;
+            service.close().await;
+        });
+    }
+
+    /// Pops now and then, because pushes alone do not keep a queue from expiring.
+    fn keep_in_use(&mut self, client: Client, queue: String) {
+        let mut stop = self.stop.subscribe();
+        self.tasks.spawn(async move {
+            let interval = Duration::from_millis(QUEUE_EXPIRES_MS / 4);
+            while timeout(interval, stop.changed()).await.is_err() {
+                let _ = pop_one(&client, &queue).await;
+            }
+        });
+    }
+}
+
+async fn pop_one(client: &Client, queue: &str) -> Result<(), Error> {
+    let options = PopOptions { auto_ack: true, ..PopOptions::default() };
+    client.ephemeral().pop(queue, options).await.map(drop)
+}
+
+async fn handle(delay: HandlerDelay, payload: Box<RawValue>) -> Result<Box<RawValue>, Error> {
+    if let Some(delay) = delay.of(payload.get()) {
+        sleep(delay).await;
+    }
+    Ok(payload)
+}
+
+/// The published or pushed payloads in progress. Each subscriber that receives one sends its own
+/// index, and a worker sends 0.
 #[derive(Clone, Default)]
 struct Deliveries(Arc<Mutex<HashMap<String, mpsc::UnboundedSender<usize>>>>);
 
@@ -122,14 +159,22 @@ impl Deliveries {
         self.0.lock().expect("a panic aborts")
     }
 
+    fn record(&self, payload: &RawValue, index: usize) {
+        if let Some(sender) = self.lock().get(payload.get()) {
+            let _ = sender.send(index);
+        }
+    }
+
+    async fn handle_job(self, delay: HandlerDelay, job: QueueMessage) -> Result<(), Error> {
+        handle(delay, job.payload).await.map(|payload| self.record(&payload, 0))
+    }
+
     async fn report(self, mut feed: Subscription, index: usize, mut stop: watch::Receiver<()>) {
         let receive = async {
             while let Some(event) = feed.next::<Box<RawValue>>().await {
                 // After a gap or a damaged payload, the publisher times out.
-                if let Ok(Event::Message(payload)) = event
-                    && let Some(publisher) = self.lock().get(payload.get())
-                {
-                    let _ = publisher.send(index);
+                if let Ok(Event::Message(payload)) = event {
+                    self.record(&payload, index);
                 }
             }
         };
@@ -143,12 +188,13 @@ impl Deliveries {
 
 /// One sending connection.
 struct Sender {
+    workload: Workload,
     client: Client,
     queues: Vec<String>,
     sent: AtomicUsize,
     call_options: RequestOptions,
     routing_keys: Option<usize>,
-    /// 0 for the `request` workload.
+    /// 0 except for the `fan-out` workload.
     subscribers: usize,
     deliveries: Deliveries,
 }
@@ -173,29 +219,31 @@ impl Sender {
                 consumers.tasks.spawn(deliveries.clone().report(feed, index, stop));
             }
         }
-        let workers = if args.workload == Workload::Request { args.workers } else { 0 };
+        let workers = if args.workload.has_handlers() { args.workers } else { 0 };
         let (delay, slots) = (args.delay, args.slots.unwrap_or(args.in_flight));
         for _ in 0..workers {
             let responder = new_client()?;
             for queue in queues {
-                let echo = move |payload: Box<RawValue>| async move {
-                    if let Some(delay) = delay.of(payload.get()) {
-                        sleep(delay).await;
-                    }
-                    Ok::<_, Error>(payload)
-                };
-                let service = responder.serve(queue, echo, slots).await?;
-                let mut stop = consumers.stop.subscribe();
-                consumers.tasks.spawn(async move {
-                    let _ = stop.changed().await;
-                    service.close().await;
+                consumers.add_worker(if args.workload == Workload::Work {
+                    let deliveries = deliveries.clone();
+                    let handler = move |job| deliveries.clone().handle_job(delay, job);
+                    responder.ephemeral().work(queue, handler, slots).await?
+                } else {
+                    responder.serve(queue, move |payload| handle(delay, payload), slots).await?
                 });
             }
         }
         let client = new_client()?;
         // Opens the session before the measurement starts.
-        client.members(&queues[0]).await?;
+        match args.workload {
+            Workload::Push | Workload::Work => pop_one(&client, &queues[0]).await?,
+            _ => _ = client.members(&queues[0]).await?,
+        }
+        if args.workload == Workload::Push {
+            queues.iter().for_each(|queue| consumers.keep_in_use(client.clone(), queue.clone()));
+        }
         Ok(Sender {
+            workload: args.workload,
             client,
             queues: queues.to_vec(),
             sent: AtomicUsize::new(0),
@@ -208,12 +256,18 @@ impl Sender {
 
     async fn send(&self, payload: Box<RawValue>) -> Result<(), Failure> {
         let queue = &self.queues[self.sent.fetch_add(1, Relaxed) % self.queues.len()];
-        if self.subscribers == 0 {
-            return self.request(queue, &payload).await;
+        match self.workload {
+            Workload::Request => return self.request(queue, &payload).await,
+            Workload::Push => return self.push(queue, &payload).await,
+            _ => {}
         }
-        let (publisher, received) = mpsc::unbounded_channel();
-        self.deliveries.lock().insert(payload.get().to_owned(), publisher);
-        let result = self.publish(queue, &payload, received).await;
+        let (sender, received) = mpsc::unbounded_channel();
+        self.deliveries.lock().insert(payload.get().to_owned(), sender);
+        let result = if self.workload == Workload::Work {
+            self.push_job(queue, &payload, received).await
+        } else {
+            self.publish(queue, &payload, received).await
+        };
         self.deliveries.lock().remove(payload.get());
         result
     }
@@ -226,6 +280,22 @@ impl Sender {
             return Err(Failure::new("wrong_reply", "a reply differs from its request"));
         }
         Ok(())
+    }
+
+    async fn push(&self, queue: &str, payload: &RawValue) -> Result<(), Failure> {
+        let options = PushOptions { timeout: TIMEOUT, ..PushOptions::default() };
+        Ok(self.client.ephemeral().push(queue, payload, options).await?)
+    }
+
+    async fn push_job(
+        &self,
+        queue: &str,
+        payload: &RawValue,
+        mut handled: mpsc::UnboundedReceiver<usize>,
+    ) -> Result<(), Failure> {
+        self.push(queue, payload).await?;
+        let handled = timeout(TIMEOUT, handled.recv()).await;
+        handled.map(drop).map_err(|_| Failure::new("missed", "no worker has handled a message"))
     }
 
     async fn publish(

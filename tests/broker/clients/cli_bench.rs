@@ -7,7 +7,8 @@ use super::cli::Shell;
 use crate::support::data_dir::signal;
 use crate::support::{Broker, BrokerBuilder, eventually};
 
-const WORKLOADS: [&str; 3] = ["push-pop -e --batch 2", "request", "fan-out --subscribers 2"];
+const WORKLOADS: [&str; 5] =
+    ["push-pop -e --batch 2", "request", "fan-out --subscribers 2", "push", "work --workers 2"];
 
 fn queues(broker: &Broker) -> Value {
     broker.plain_client().get("/api/v1/ephemeral/queues").json()["queues"].clone()
@@ -59,6 +60,26 @@ fn a_fixed_rate_limits_the_load_and_fails_if_it_is_not_reached() {
         ("bench request -d 20ms -c 1 --rate 1000000000", 1, "the rate was not reached"),
         ("bench push-pop -e -d 1h --rate 1", 2, "raise --rate"),
     ]);
+}
+
+#[test]
+fn pushes_do_not_fill_their_queue() {
+    let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH", 1).start();
+    eventually("a run has several pushes", || {
+        let command = "bench push -d 50ms -c 1 --queues 1 --json";
+        let output = Shell::at(&broker).run(&[(command, 0, r#""errors":0"#)]);
+        let row: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();
+        row["messages"].as_u64() > Some(1)
+    });
+}
+
+#[test]
+fn work_is_timed_until_the_handler_has_ended() {
+    let broker = BrokerBuilder::any().start();
+    let command = "bench work -d 1ms -c 1 --queues 1 --in-flight 1 --handler-delay 50ms --json";
+    let output = Shell::at(&broker).run(&[(command, 0, r#""operation":"work""#)]);
+    let row: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();
+    assert!(row["p50Us"].as_u64() >= Some(50_000), "{row}");
 }
 
 #[test]

@@ -30,7 +30,8 @@ function toBroker(text, position) {
 }
 
 export class Brokers {
-  #httpIndex = 0;
+  /** Of the broker for HTTP, and for a session that replaces none. */
+  index = 0;
 
   /**
    * @param {string | string[]} urls
@@ -43,7 +44,7 @@ export class Brokers {
   }
 
   get forHttp() {
-    return this.list[this.#httpIndex];
+    return this.list[this.index];
   }
 
   /**
@@ -51,11 +52,11 @@ export class Brokers {
    * @param {number} index
    */
   onSessionOpened(index) {
-    this.#httpIndex = index;
+    this.index = index;
   }
 
   /** @param {Broker} broker */
   onHttpOutage(broker) {
-    if (broker === this.forHttp) this.#httpIndex = (this.#httpIndex + 1) % this.list.length;
+    if (broker === this.forHttp) this.index = (this.index + 1) % this.list.length;
   }
 }

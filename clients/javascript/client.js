@@ -344,7 +344,7 @@ export class Client {
     await this.#calls.close(deadline - performance.now());
     await this.#requests.close(deadline - performance.now());
     this.#credentials.isClosed = true;
-    await Promise.all([this.#connection.close(), this.#requests.connection.close()]);
+    await Promise.all([this.#connection.close(), this.#requests.disconnect()]);
     this.#closed.resolve();
   }
 }

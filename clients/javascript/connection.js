@@ -30,7 +30,8 @@ export class Connection {
   sessions = new Set();
   /** Resolves when the current attempt to connect has ended. */
   #attempt = null;
-  #index = 0;
+  /** Of the broker in use, or to try next. Null before the first attempt, and after a session that has not failed. */
+  #index = null;
   /** Of the last attempt that succeeded or timed out. */
   #connectDurationMs = 0;
   #owner;
@@ -125,6 +126,7 @@ export class Connection {
     else if (tokens && !this.isClosed) await tokens.refresh();
     if (!credentials.settings.token && tokens?.error) return this.#onAttemptFailed(tokens.error);
     const detached = [];
+    this.#index ??= this.brokers.index;
     const error = await this.#tryEachBroker(detached);
     const first = detached.find((opened) => opened?.session.acceptsWork);
     if (!this.session && first) {
@@ -197,6 +199,7 @@ export class Connection {
     if (session !== this.session) return;
     this.session = null;
     if (session.hasFailed) this.#skipBroker();
+    else this.#index = null;
     this.onRetired(session, error);
     this.connectIfNeeded();
   }

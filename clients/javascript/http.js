@@ -3,8 +3,13 @@
 import { QueenError, closedError } from "./errors.js";
 import { platform } from "./platform.js";
 import { Request, decodeResponse, isOutage } from "./request.js";
+import { RequestLimit } from "./request_limit.js";
+
+// Each request in progress needs a connection, so a burst would otherwise use up the file descriptors.
+const REQUESTS_MAX = 128;
 
 export class HttpTransport {
+  limit = new RequestLimit(REQUESTS_MAX);
   #closed = new AbortController();
   #fetch = null;
 

@@ -20,7 +20,7 @@ export interface ClientOptions {
    * `cause`. Default: `console.error`, which also receives what these callbacks throw.
    */
   onError?: (error: Error) => unknown;
-  /** Called for each new session, with the broker's host and port. */
+  /** Called for each new session for calls and topics, with the broker's host and port. */
   onConnected?: (host: string) => unknown;
   /** Called when that session is lost, or without an error when it is idle or its broker stops. */
   onDisconnected?: (error?: QueenError) => unknown;

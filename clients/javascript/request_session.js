@@ -7,8 +7,11 @@ import { QueenError, copyError } from "./errors.js";
 import { CANCEL_REQUEST, EMPTY_BODY, JSON_FLAG, NEEDS_RECEIPT, RECEIPT, REQUEST, RESPONSE } from "./frames.js";
 import { PushOrder } from "./push_order.js";
 import { Request, decodeResponse, isOutage } from "./request.js";
+import { RequestLimit } from "./request_limit.js";
 import { clampMs } from "./timers.js";
 
+// A burst would otherwise delay the requests of workers, and all of it would have an unknown outcome if the session ended.
+const REQUESTS_MAX = 128;
 // The broker keeps a response until its receipt, so that of a larger one does not wait for another frame.
 const DEFERRED_RECEIPT_BYTES_MAX = 64 * 1024;
 // Every broker may have the same outage, so a session on which other requests succeed is kept for this long.
@@ -23,10 +26,11 @@ let lastNumber = 0;
 
 /** Keeps the order of writes from one session to the next. */
 export class RequestConnection extends Connection {
+  limit = new RequestLimit(REQUESTS_MAX);
+  pushOrder = new PushOrder(this);
   /** @type {Set<unknown>} No request is sent until these writes of earlier sessions and renewals are answered. */
   #awaited = new Set();
   #openedAt = 0;
-  pushOrder = new PushOrder(this);
   #hasSucceeded = false;
 
   /**
@@ -118,27 +122,39 @@ export class SessionRequest extends Request {
   /** Whether this is a pop that has left a session, and waits for the next. */
   #isMoving = false;
 
+  /**
+   * @param {import("./requests.js").Requests} requests
+   * @param {string} method
+   * @param {string} path
+   * @param {import("./request.js").Options} options
+   * @param {RequestConnection} connection
+   */
+  constructor(requests, method, path, options, connection) {
+    super(requests, method, path, options, connection.limit);
+    this.connection = connection;
+  }
+
   send() {
-    this.requests.connection.submit(this);
+    this.connection.submit(this);
   }
 
   holdBack() {
-    return this.requests.connection.pushOrder.hold(this);
+    return this.connection.pushOrder.hold(this);
   }
 
   /** @param {number} delayMs */
   repeatAfter(delayMs) {
-    if (this.options.orderKey !== undefined) this.requests.connection.pushOrder.block(this);
+    if (this.options.orderKey !== undefined) this.connection.pushOrder.block(this);
     super.repeatAfter(delayMs);
   }
 
   repeat() {
-    if (this.holdBack()) this.requests.connection.pushOrder.unblock(this);
+    if (this.holdBack()) this.connection.pushOrder.unblock(this);
     else super.repeat();
   }
 
   onEnded() {
-    this.requests.connection.pushOrder.unblock(this);
+    this.connection.pushOrder.unblock(this);
     super.onEnded();
   }
 
@@ -176,10 +192,10 @@ export class SessionRequest extends Request {
     }
     if (frame.flags & NEEDS_RECEIPT) this.#confirm(session, body, frame.end - frame.payloadStart);
     else if (this.waitMs && !session.acceptsWork) return this.#move();
-    this.requests.connection.onSuccess(session);
+    this.connection.onSuccess(session);
     this.#detach();
     this.complete(body);
-    this.requests.connection.onAnswered(this);
+    this.connection.onAnswered(this);
   }
 
   /** The session has ended, or the request is too large for it. @param {Error} error */
@@ -190,18 +206,18 @@ export class SessionRequest extends Request {
   cancel() {
     this.#sendCancel();
     this.#detach();
-    this.requests.connection.onAnswered(this);
+    this.connection.onAnswered(this);
   }
 
   onTimeout() {
-    const { session, requests } = this;
+    const { session, connection } = this;
     if (this.#isMoving) return this.complete({ messages: [] });
     if (!session) return this.onFailure(this.limitError() || this.#unsentError());
     this.#sendCancel();
-    requests.connection.onOutage(session);
+    connection.onOutage(session);
     this.#detach();
     this.onFailure(this.attemptTimedOut(session.host));
-    requests.connection.onAnswered(this);
+    connection.onAnswered(this);
   }
 
   /** Moves a pop that still waits on a retired session. @param {Session} session */
@@ -240,7 +256,7 @@ export class SessionRequest extends Request {
    * @param {import("./request.js").Failure} error
    */
   #onError(session, error) {
-    const { connection } = this.requests;
+    const { connection } = this;
     // The next session gets a new token, or fails with the same error.
     const replacesToken = error.status === 401 && connection.credentials.tokens !== null && !this.#hasReplacedToken;
     this.#hasReplacedToken = replacesToken;
@@ -254,7 +270,7 @@ export class SessionRequest extends Request {
   }
 
   #unsentError() {
-    const { credentials, lastError } = this.requests.connection;
+    const { credentials, lastError } = this.connection;
     const reason = lastError?.message ?? "timed out";
     return credentials.pendingTokenError() || this.lastError || new QueenError("unavailable", `not sent: ${reason}`);
   }

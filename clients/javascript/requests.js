@@ -4,13 +4,8 @@
 import { closedError } from "./errors.js";
 import { HttpRequest, HttpTransport } from "./http.js";
 import { CALL_OPTIONS, checkOptions } from "./options.js";
-import { RequestLimit } from "./request_limit.js";
 import { RequestConnection, SessionRequest } from "./request_session.js";
 import { Deadlines, within } from "./timers.js";
-
-// Over HTTP, each request needs a connection, so a burst would otherwise use up the file descriptors.
-// On the session, it would delay the requests of workers, and all would have an unknown outcome if the session ended.
-const REQUESTS_MAX = 128;
 
 /**
  * @typedef {import("./request.js").Request} Request
@@ -19,9 +14,9 @@ const REQUESTS_MAX = 128;
 
 export class Requests {
   #all = new Deadlines((/** @type {Request} */ request) => request.index >= 0 && request.onTimeout());
-  #sessionLimit = new RequestLimit(REQUESTS_MAX);
-  #httpLimit = new RequestLimit(REQUESTS_MAX);
-  #renewalLimit = new RequestLimit(REQUESTS_MAX);
+  #connection;
+  // Behind large requests or responses, a renewal could wait until its lease has expired.
+  #renewalConnection;
   /** @type {Set<Promise<unknown>>} */
   #finishing = new Set();
   /** @type {Map<Request, PromiseWithResolvers<void>>} The writes for which `close` waits. */
@@ -34,7 +29,8 @@ export class Requests {
    * @param {(error: Error) => void} report
    */
   constructor(brokers, credentials, report) {
-    this.connection = new RequestConnection(brokers, credentials);
+    this.#connection = new RequestConnection(brokers, credentials);
+    this.#renewalConnection = new RequestConnection(brokers, credentials);
     this.http = new HttpTransport(brokers, credentials);
     this.report = report;
   }
@@ -61,9 +57,8 @@ export class Requests {
    * @returns {Promise<any>}
    */
   send(method, path, options) {
-    // On the session, a renewal could wait behind large requests and responses until its lease has expired.
-    if (options.isRenewal) return this.#start(new HttpRequest(this, method, path, options, this.#renewalLimit));
-    return this.#start(new SessionRequest(this, method, path, options, this.#sessionLimit));
+    const connection = options.isRenewal ? this.#renewalConnection : this.#connection;
+    return this.#start(new SessionRequest(this, method, path, options, connection));
   }
 
   /**
@@ -73,7 +68,7 @@ export class Requests {
    * @param {Options} options
    */
   sendOverHttp(method, path, options) {
-    return this.#start(new HttpRequest(this, method, path, options, this.#httpLimit));
+    return this.#start(new HttpRequest(this, method, path, options, this.http.limit));
   }
 
   /** @param {Request} request */
@@ -112,6 +107,10 @@ export class Requests {
     for (const request of [...this.#all.items]) request.abort(closedError());
     this.#awaited.clear();
     this.http.close();
+  }
+
+  disconnect() {
+    return Promise.all([this.#connection.close(), this.#renewalConnection.close()]);
   }
 
   /** @param {Request} request */

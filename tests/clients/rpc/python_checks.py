@@ -235,7 +235,7 @@ async def user_limit_fails_an_operation_without_a_retry(url, queue):
     denial = {"status": 429, "code": "user_limit_exceeded", "error": "too many"}
 
     def record(session, frame):
-        if frame["op"] == denied and session.connection.settings is client._settings:
+        if frame["op"] == denied and session.channel.settings is client._settings:
             attempts.append((session, frame["id"]))
         send_control(session, frame)
 

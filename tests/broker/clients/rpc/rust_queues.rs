@@ -26,7 +26,7 @@ pub(super) fn queues_at(url: &str) -> EphemeralQueues {
     Client::new(&[url], Options::default()).unwrap().ephemeral()
 }
 
-pub(super) fn link_to(broker: &Broker) -> (Arc<Link>, EphemeralQueues) {
+fn link_to(broker: &Broker) -> (Arc<Link>, EphemeralQueues) {
     let link = Link::start();
     link.set_target(broker.address().port());
     let queues = queues_at(&format!("http://127.0.0.1:{}", link.port));
@@ -42,7 +42,7 @@ fn long_poll() -> PopOptions {
 }
 
 /// Polls an operation once, which starts it.
-fn start<F: Future>(operation: F) -> impl Future<Output = F::Output> {
+pub(super) fn start<F: Future>(operation: F) -> impl Future<Output = F::Output> {
     let mut operation = Box::pin(operation);
     let outcome = operation.as_mut().now_or_never();
     async {
@@ -65,7 +65,7 @@ fn expect_push(session: &mut FakeSession, payload: u32) -> Value {
     request
 }
 
-fn respond(session: &mut FakeSession, request: &Value, status: u16, body: Value) {
+pub(super) fn respond(session: &mut FakeSession, request: &Value, status: u16, body: Value) {
     let flags = if body["messages"][0].is_null() { 0 } else { NEEDS_RECEIPT };
     session.send_data(json!({"op": "response", "id": request["id"], "value": status,
         "flags": flags, "payload": body}));
@@ -81,7 +81,7 @@ fn reject(session: &mut FakeSession, request: &Value, status: u16, code: &str) {
     respond(session, request, status, body);
 }
 
-fn one_message(payload: impl Into<Value>) -> Value {
+pub(super) fn one_message(payload: impl Into<Value>) -> Value {
     json!({"messages": [{"id": "e:1", "partition": "Default", "attempts": 1,
         "createdAt": "2026-01-01T00:00:00Z", "payload": payload.into()}]})
 }
@@ -188,14 +188,20 @@ async fn pushes_keep_their_order_across_a_reconnect() {
     pop.await.unwrap();
 
     let third = push(3);
-    // The pings of the old session show that time passes, in which the third push must wait.
-    let ping = old.next_ping();
-    old.confirm(&ping);
-    reject(&mut old, &one, 503, "ephemeral_unavailable");
-    reject(&mut old, &two, 503, "ephemeral_unavailable");
-    let (mut new, _) = fake.accept();
+    let (mut new, again) = std::thread::scope(|scope| {
+        let next = scope.spawn(|| {
+            let (mut new, _) = fake.accept();
+            let again = expect_push(&mut new, 1);
+            (new, again)
+        });
+        // Until this ping, the client had time to send the third push too early.
+        let ping = old.next_ping();
+        old.confirm(&ping);
+        reject(&mut old, &one, 503, "ephemeral_unavailable");
+        reject(&mut old, &two, 503, "ephemeral_unavailable");
+        next.join().unwrap()
+    });
     // The others would overtake a push that is rejected again, so they wait for it.
-    let again = expect_push(&mut new, 1);
     reject(&mut new, &again, 503, "owner_moved");
     (1..=3).for_each(|payload| accept_push(&mut new, payload));
     tokio::try_join!(first, second, third).unwrap();

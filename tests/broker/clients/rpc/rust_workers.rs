@@ -9,7 +9,8 @@ use queen_rpc::{EphemeralQueues, Error, HandlerError, QueueMessage, Service, Wor
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::rust_queues::{link_to, queues_at};
+use super::fake_broker::FakeBroker;
+use super::rust_queues::{one_message, queues_at, respond, start};
 use super::*;
 use crate::support::eventually;
 use crate::support::queue::numbers;
@@ -156,26 +157,23 @@ async fn handler_can_close_its_own_worker() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn worker_repeats_a_lost_ack_and_continues() {
-    let broker = broker();
-    let ((link, queues), queue) = (link_to(&broker), broker.queue("outage"));
-    queue.configure(json!({"leaseSeconds": 3600}));
-    queue.push(&numbers(0..1));
-    let (worker, mut jobs) = Jobs::start(&queues, &queue, 1).await;
-    let first = jobs.next().await;
-    assert_eq!(queue.held().0, 1);
-    link.set_requests_blocked(true);
-    first.complete();
-    link.cut();
-    link.set_requests_blocked(false);
-    eventually("the job is acked", || queue.held().0 == 0);
-    // A pop of the lost session could still take the next message.
-    eventually("the worker is back", || {
-        queue.push(&numbers(1..2));
-        jobs.0.try_recv().is_ok_and(|job| job.complete() == 1)
-    });
-    drop(jobs);
-    worker.close().await;
+async fn worker_repeats_its_ack_and_its_pop_after_a_lost_session() {
+    let fake = FakeBroker::start();
+    let queues = queues_at(&fake.url);
+    let handler = |_: QueueMessage| future::ready(Ok::<_, HandlerError>(()));
+    let starting = start(queues.work("q", handler, 1));
+    let (mut session, _) = fake.accept();
+    let first_pop = session.expect("request");
+    respond(&mut session, &first_pop, 200, one_message(1));
+    let _worker = starting.await.unwrap();
+    let [ack, pop] = [(); 2].map(|()| session.expect("request"));
+    assert_eq!(ack["payload"], json!({"queue": "q", "acks": [{"id": "e:1"}]}));
+    assert!(pop["name"].as_str().unwrap().contains("pop?batch=1&"), "{pop}");
+
+    drop(session);
+    let (mut session, _) = fake.accept();
+    let bodies = [(); 2].map(|()| session.expect("request")["payload"].clone());
+    assert!(bodies.contains(&ack["payload"]) && bodies.contains(&Value::Null), "{bodies:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

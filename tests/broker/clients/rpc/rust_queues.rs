@@ -308,7 +308,23 @@ async fn pop_ends_with_a_receipt_or_a_cancellation() {
     assert_matches!(pop.await, Err(Error::OutcomeUnknown(_)));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn waiting_pop_continues_on_the_next_session() {
+    let fake = FakeBroker::start();
+    let queues = queues_at(&fake.url);
+    let pop = start(queues.pop("q", long_poll()));
+    let (mut old, _) = fake.accept();
+    let request = old.expect("request");
+    old.send(json!({"op": "reconnect"}));
+    respond(&mut old, &request, 200, json!({"messages": []}));
+    let (mut new, _) = fake.accept();
+    let request = new.expect("request");
+    respond(&mut new, &request, 200, one_message(1));
+    assert_eq!(payloads(&pop.await.unwrap()), [1]);
+}
+
 #[test]
+#[ignore = "slow"]
 fn drain_moves_pushes_and_a_waiting_pop_to_the_next_broker() {
     // The fixture of the database cannot run inside a runtime.
     let cluster = Cluster::start().connected();

@@ -50,6 +50,10 @@ impl Planner<'_> {
             state.give_back(state.committed);
             let attempts = (state.attempts - 1).max(0);
             let delivered_us = if attempts == 0 { 0 } else { state.delivered_us };
+            // A lone message is marked as isolated, which would count as an earlier delivery.
+            if attempts == 0 && state.isolated_end == state.batch_end {
+                state.isolated_end = 0;
+            }
             self.move_cursor(
                 cursor,
                 CursorState { lease_id: None, lease_until_us: 0, attempts, delivered_us, ..state },

@@ -60,6 +60,13 @@ impl ConnectionBudget {
         self.has_room(tenant, self.0.quarter_bytes)
     }
 
+    /// Like [`Self::allows_pipelining`], for a request of a session that can just as well wait. Those
+    /// leave a quarter to calls and long polls, which would fail.
+    #[inline]
+    pub fn allows_deferrable(&self, tenant: Option<TenantId>) -> bool {
+        self.has_room(tenant, 2 * self.0.quarter_bytes)
+    }
+
     /// Whether a client may start a request before its earlier ones are complete.
     #[inline]
     pub(super) fn allows_pipelining(&self, tenant: Option<TenantId>) -> bool {

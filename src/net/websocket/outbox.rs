@@ -4,6 +4,8 @@
 //! joined into an array in a text message, and binary frames follow each other in a binary one.
 //! Small frames are copied into a buffer, which is normally written at once and returns to a pool.
 //! Large bodies, and output that the socket has not accepted, wait in *pieces*.
+//!
+//! A frame can get a *mark*, a rising number by which its sender later learns whether it was written.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -50,6 +52,10 @@ pub(super) struct Outbox<D> {
     is_pooled: bool,
     open: Option<OpenMessage>,
     buffer_deliveries: Vec<D>,
+    /// The last mark that has been given out, that is in `buffer`, and that has been written.
+    last_mark: u64,
+    buffer_mark: u64,
+    written_mark: u64,
     /// Reserved once the buffer is too large to be exempt.
     buffer_charge: BufferCharge,
     /// The size of the piece that has been taken. The socket is then full, so new output will wait.
@@ -76,14 +82,19 @@ pub(super) struct Piece<D> {
     deliveries: Vec<D>,
     /// A message starts here that does not continue a frame, and none of it has been written.
     is_start: bool,
+    /// The mark of the last frame that ends here, or 0.
+    mark: u64,
     charge: BufferCharge,
 }
 
 impl<D> Piece<D> {
-    pub(super) fn advance(&mut self, count: usize) {
+    /// Returns the mark that the client may now have received, or 0. Small frames count from the first
+    /// byte of their piece, because that can have several messages, and a large one from its last.
+    fn advance(&mut self, count: usize) -> u64 {
         self.bytes.advance(count);
         self.deliveries.clear();
-        self.is_start = false;
+        let was_start = std::mem::take(&mut self.is_start);
+        if was_start || self.bytes.is_empty() { self.mark } else { 0 }
     }
 }
 
@@ -96,6 +107,9 @@ impl<D> Outbox<D> {
             is_pooled: false,
             open: None,
             buffer_deliveries: Vec::new(),
+            last_mark: 0,
+            buffer_mark: 0,
+            written_mark: 0,
             buffer_charge: BufferCharge::NONE,
             taken_bytes: 0,
             taken_charged_bytes: 0,
@@ -168,6 +182,22 @@ impl<D> Outbox<D> {
         self.buffer.extend_from_slice(body);
         self.buffer_deliveries.extend(delivery);
         self.limit_buffer();
+    }
+
+    /// Like [`Self::push_binary`], and returns the frame's mark.
+    #[inline]
+    pub(super) fn push_marked(&mut self, header: &[u8], start: &[u8], body: &Bytes) -> u64 {
+        self.push_binary(header, start, body, None);
+        self.last_mark += 1;
+        match self.pieces.back_mut() {
+            Some(last) if self.buffer.is_empty() => last.mark = self.last_mark,
+            _ => self.buffer_mark = self.last_mark,
+        }
+        self.last_mark
+    }
+
+    pub(super) fn written_mark(&self) -> u64 {
+        self.written_mark
     }
 
     fn push_large(&mut self, header: &[u8], name: &[u8], body: &Bytes, delivery: Option<D>) {
@@ -253,7 +283,8 @@ impl<D> Outbox<D> {
         self.complete_piece();
         self.piece_bytes += bytes.len();
         let charge = BufferCharge::NONE;
-        self.pieces.push_back(Piece { bytes, deliveries: Vec::new(), is_start: false, charge });
+        let deliveries = Vec::new();
+        self.pieces.push_back(Piece { bytes, deliveries, is_start: false, mark: 0, charge });
     }
 
     pub(super) fn push_raw(&mut self, bytes: Bytes) {
@@ -275,6 +306,7 @@ impl<D> Outbox<D> {
         let count = write(&[IoSlice::new(&self.buffer)])?;
         if count == self.buffer.len() {
             self.buffer_deliveries.clear();
+            self.written_mark = self.written_mark.max(std::mem::take(&mut self.buffer_mark));
             self.release_buffer();
         } else {
             self.complete_piece();
@@ -309,7 +341,7 @@ impl<D> Outbox<D> {
         while count > 0 {
             let piece = self.pieces.front_mut().expect("the bytes were queued");
             let part = count.min(piece.bytes.len());
-            piece.advance(part);
+            self.written_mark = self.written_mark.max(piece.advance(part));
             count -= part;
             if piece.bytes.is_empty() {
                 self.pieces.pop_front();
@@ -338,7 +370,10 @@ impl<D> Outbox<D> {
         Some(piece)
     }
 
-    pub(super) fn put_back(&mut self, piece: Piece<D>) {
+    pub(super) fn put_back(&mut self, mut piece: Piece<D>, written_bytes: usize) {
+        if written_bytes > 0 {
+            self.written_mark = self.written_mark.max(piece.advance(written_bytes));
+        }
         self.taken_bytes = 0;
         self.taken_charged_bytes = 0;
         if !piece.bytes.is_empty() {
@@ -384,7 +419,8 @@ impl<D> Outbox<D> {
         self.complete_message();
         if !self.buffer.is_empty() {
             let deliveries = std::mem::take(&mut self.buffer_deliveries);
-            self.push_piece(Bytes::copy_from_slice(&self.buffer), true, deliveries);
+            let mark = std::mem::take(&mut self.buffer_mark);
+            self.push_piece(Bytes::copy_from_slice(&self.buffer), true, deliveries).mark = mark;
             self.release_buffer();
         }
     }
@@ -403,10 +439,10 @@ impl<D> Outbox<D> {
         }
     }
 
-    fn push_piece(&mut self, bytes: Bytes, is_start: bool, deliveries: Vec<D>) {
+    fn push_piece(&mut self, bytes: Bytes, is_start: bool, deliveries: Vec<D>) -> &mut Piece<D> {
         self.piece_bytes += bytes.len();
         let charge = self.budget.charge(bytes.len());
-        self.pieces.push_back(Piece { bytes, deliveries, is_start, charge });
+        self.pieces.push_back_mut(Piece { bytes, deliveries, is_start, mark: 0, charge })
     }
 }
 
@@ -558,6 +594,23 @@ mod tests {
     }
 
     #[test]
+    fn small_frame_is_written_with_its_first_byte_and_large_one_with_its_last() {
+        let mut outbox = Outbox::new(BufferBudget::default());
+        let marks = [10, 20_000, 10].map(|it| outbox.push_marked(b"h", b"", &vec![0; it].into()));
+        // The messages have 13, 20,005 and 13 bytes.
+        for (bytes, mark) in [(1, marks[0]), (20_016, marks[0]), (1, marks[1]), (13, marks[2])] {
+            assert_eq!(write(&mut outbox, bytes).len(), bytes);
+            assert_eq!(outbox.written_mark(), mark);
+        }
+        let mark = outbox.push_marked(b"h", b"", &Bytes::new());
+        for (bytes, expected) in [(0, marks[2]), (1, mark)] {
+            let piece = outbox.take().unwrap();
+            outbox.put_back(piece, bytes);
+            assert_eq!(outbox.written_mark(), expected);
+        }
+    }
+
+    #[test]
     fn partly_written_buffer_returns_no_deliveries() {
         let mut outbox = Outbox::new(BufferBudget::default());
         push(&mut outbox, 0, 10);
@@ -571,13 +624,12 @@ mod tests {
         let mut outbox = Outbox::new(BufferBudget::default());
         push(&mut outbox, 0, 20_000);
         push(&mut outbox, 1, 1);
-        let mut piece = outbox.take().unwrap();
+        let piece = outbox.take().unwrap();
         push(&mut outbox, 2, 1);
         outbox.push_control(Control::Ping, b"");
         outbox.push_control(Control::Close, b"");
         let mut written = piece.bytes[..3].to_vec();
-        piece.advance(3);
-        outbox.put_back(piece);
+        outbox.put_back(piece, 3);
         written.extend(write_all(&mut outbox, usize::MAX));
         let [ping, close] =
             [Control::Ping, Control::Close].map(|kind| (OpCode::Control(kind), vec![]));
@@ -611,10 +663,10 @@ mod tests {
             outbox.complete_piece();
             push(&mut outbox, 1, 10);
             for _ in 0..3 {
-                let mut piece = outbox.take().unwrap();
+                let piece = outbox.take().unwrap();
                 push(&mut outbox, 1, 2_000);
-                piece.advance(piece.bytes.len());
-                outbox.put_back(piece);
+                let written_bytes = piece.bytes.len();
+                outbox.put_back(piece, written_bytes);
             }
             write_all(&mut outbox, usize::MAX);
         }

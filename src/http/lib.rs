@@ -19,11 +19,12 @@ pub use chunked::{ChunkedDecoder, ChunkedProgress};
 pub use encoded::EncodedResponse;
 pub use error::ParseError;
 pub use head::{FieldSlots, Framing, Head, HeadScan, Method, ParsedHead, Version};
-pub use parse::parse_head;
+pub use parse::{RequestLine, parse_head, parse_request_line};
 pub use percent::{FormPairs, decode_path_segment, form_pairs};
 pub use repeated::HeadPattern;
 pub use response::{
     CONTINUE, ResponseHead, ResponseStyle, Written, end_streamed_response, insert_header,
-    response_head_len, start_streamed_response, write_chunk, write_head, write_response,
+    response_head_len, retry_after, start_streamed_response, write_chunk, write_head,
+    write_response,
 };
 pub use simd::unmask;

@@ -58,6 +58,39 @@ pub fn parse_head<'a>(
     }
 }
 
+/// A method and a target, which is how a session names a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestLine<'a> {
+    pub method: Method,
+    pub path: &'a [u8],
+    pub query: Option<&'a [u8]>,
+}
+
+/// Parses a request line that ends after its target, such as `GET /health`.
+///
+/// # Errors
+/// Those that [`parse_head`] reports for the same method and target.
+#[inline]
+pub fn parse_request_line(line: &[u8]) -> Result<RequestLine<'_>, &'static ParseError> {
+    let (method, start) = match parse_method(line) {
+        Ok(parsed) => parsed,
+        Err(Stop::Bad(err)) => return Err(err),
+        Err(Stop::Partial) => return Err(&ParseError::BAD_REQUEST_LINE),
+    };
+    let text = &line[start..];
+    match scan_target(line, start) {
+        Ok(_) => Err(&ParseError::BAD_REQUEST_LINE),
+        Err(Stop::Bad(err)) => Err(err),
+        Err(Stop::Partial) if matches!(text, [.., b'%'] | [.., b'%', _]) => {
+            Err(&ParseError::BAD_ESCAPE)
+        }
+        Err(Stop::Partial) => {
+            let target = target::split(method, text, memchr::memchr(b'?', text))?;
+            Ok(RequestLine { method, path: target.path, query: target.query })
+        }
+    }
+}
+
 impl HeadScan {
     /// Whether to parse again: either a new line may decide the result, or the input has doubled,
     /// which catches other errors early.

@@ -14,6 +14,8 @@ const PREFLIGHT_HEADERS: &[u8] = b"access-control-allow-methods: GET, POST, PUT,
     access-control-allow-headers: authorization, content-type, *\r\n\
     access-control-max-age: 600\r\n";
 
+const RETRY_AFTER: &[u8] = b"retry-after: ";
+
 /// Width of the `Content-Length` placeholder, enough for just under 10 GB.
 const LENGTH_DIGITS: usize = 10;
 
@@ -177,6 +179,12 @@ pub fn response_head_len(response: &[u8]) -> usize {
     memchr::memmem::find(response, b"\r\n\r\n").map_or(response.len(), |index| index + 4)
 }
 
+/// Returns the digits of `Retry-After` in the head of an encoded response.
+pub fn retry_after(head: &[u8]) -> Option<&[u8]> {
+    let mut lines = head.split(|&byte| byte == b'\n');
+    lines.find_map(|line| line.strip_prefix(RETRY_AFTER)).map(<[u8]>::trim_ascii_end)
+}
+
 /// Appends the head of a response of unknown length. Uses chunked encoding, or `Connection: close`
 /// on HTTP/1.0.
 pub fn start_streamed_response(out: &mut BytesMut, head: &ResponseHead) {
@@ -247,7 +255,7 @@ fn write_head_start(out: &mut BytesMut, head: &ResponseHead) {
         out.put_slice(b"\r\n");
     }
     if let Some(seconds) = head.retry_after_s {
-        out.put_slice(b"retry-after: ");
+        out.put_slice(RETRY_AFTER);
         put_decimal(out, seconds);
         out.put_slice(b"\r\n");
     }

@@ -165,6 +165,9 @@ pub const WORKER_SLOTS_MAX: u32 = 65_536;
 /// The calls that a session may have in progress, as a caller and a worker together.
 pub const SESSION_CALLS_MAX: usize = 65_536;
 
+/// A session is not read while this many of its requests have no response. Long polls do not count.
+pub const SESSION_REQUESTS_MAX: usize = 256;
+
 /// The timeout of a session's call: one day.
 pub const CALL_TIMEOUT_MS_MAX: u32 = 86_400_000;
 

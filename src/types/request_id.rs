@@ -30,6 +30,8 @@ impl PeerSlot {
 pub enum Origin {
     /// A client's connection.
     Connection,
+    /// A client's session, with its slot.
+    Session(u32),
     /// Another broker, which forwarded it over a peer link.
     Peer,
     /// One broker's part of a request that may involve several brokers, with the part's number.
@@ -62,12 +64,15 @@ impl RequestId {
 
     const PEER_LINK: u32 = u32::MAX;
     const PART: u32 = u32::MAX - 1;
+    /// Added to the slot of a session. A core has far fewer connections.
+    const FIRST_SESSION: u32 = 1 << 30;
 
     #[inline]
     pub const fn origin(self) -> Origin {
         match self.connection {
             Self::PEER_LINK => Origin::Peer,
             Self::PART => Origin::Part(self.request),
+            slot @ Self::FIRST_SESSION.. => Origin::Session(slot - Self::FIRST_SESSION),
             _ if self.core == Self::NONE.core => Origin::Internal,
             _ => Origin::Connection,
         }
@@ -88,6 +93,14 @@ impl RequestId {
     /// See [`Origin::Part`].
     pub const fn part(core: u16, request: u64) -> RequestId {
         RequestId { core, connection: Self::PART, request, followers: 0, generation: 0 }
+    }
+
+    /// Identifies a request that the client of a session has numbered `id`. If the client can use that
+    /// number again while the request is still running, `generation` must change.
+    #[inline]
+    pub const fn of_session(core: u16, slot: u32, generation: u64, id: u32) -> RequestId {
+        let connection = Self::FIRST_SESSION + slot;
+        RequestId { core, connection, request: id as u64, followers: 0, generation }
     }
 
     /// Identifies a request that another broker forwarded to this core. `generation` comes from

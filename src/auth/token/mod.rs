@@ -230,6 +230,11 @@ impl Principal {
         self.subject.as_ref().filter(|_| self.level == Access::EndUser)
     }
 
+    /// Checks that the caller may open a session, each of whose operations needs a role of its own.
+    pub fn require_any_role(&self) -> Result<(), AuthError> {
+        self.require(Access::EndUser).or_else(|_| self.require(Access::Write))
+    }
+
     /// Like [`Self::require`], for an operation of a session that an end user may perform too.
     pub fn require_unless_end_user(&self, needed: Access) -> Result<(), AuthError> {
         if self.level == Access::EndUser { Ok(()) } else { self.require(needed) }
@@ -412,14 +417,10 @@ impl Authenticator {
         (principal.level != Access::EndUser).then_some(principal)
     }
 
-    /// Like [`Self::authorize`], for the token of a session. An end user does not need `needed`.
-    pub fn authorize_session(
-        &self,
-        text: Arc<[u8]>,
-        needed: Access,
-    ) -> Result<SessionToken, AuthError> {
+    /// Like [`Self::authorize`], for the token of a session.
+    pub fn authorize_session(&self, text: Arc<[u8]>) -> Result<SessionToken, AuthError> {
         let principal = self.authorize_token(&text, Access::Authenticated, SystemTime::now())?;
-        principal.require_unless_end_user(needed)?;
+        principal.require_any_role()?;
         let expires_at = self.verified.borrow().get(&*text).map(|token| token.expires_at);
         Ok(SessionToken {
             principal,

@@ -23,7 +23,7 @@ impl<'a> JoinedPushes<'a> {
         JoinedPushes { request_id, push }
     }
 
-    /// Moves the messages of the connection's next request here. Returns `false` if it cannot join.
+    /// Moves the messages of the client's next request here. Returns `false` if it cannot join.
     #[inline]
     pub fn try_append(&mut self, next: &mut JoinedPushes<'_>) -> bool {
         let (push, added) = (&mut self.push, &mut next.push);
@@ -32,9 +32,9 @@ impl<'a> JoinedPushes<'a> {
             && push.ttls_ms.is_empty()
             && added.ttls_ms.is_empty()
             && push.queue.as_str() == added.queue.as_str()
-            && push.partition.as_str() == added.partition.as_str();
+            && push.partition.as_str() == added.partition.as_str()
+            && next.request_id == self.request_id.nth(self.request_id.requests());
         if can_join {
-            assert_eq!(next.request_id, self.request_id.nth(self.request_id.requests()));
             self.request_id.followers += 1;
             if self.request_id.followers == 1 {
                 push.payloads.reserve(MESSAGES_RESERVED);

@@ -1,8 +1,9 @@
 //! The path of a request through one shard core.
 //!
 //! ```text
-//! client -> handler ---+-> execute -> core ... event_loop -> respond -> client or peer
-//! peer -> forwarding --+
+//! client -> handler ---------+-> execute -> core ... event_loop -> respond -> client or peer
+//! session -> session_driver -+
+//! peer -> forwarding --------+
 //! ```
 //!
 //! `handler` routes and decodes a client's request, and passes it to `forwarding` if another broker

@@ -19,9 +19,9 @@ use crate::routing::routes::EPHEMERAL_POP;
 use queen_api::{ApiError, JSON, Request};
 use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_ephemeral::api::next::{FirstResult, without_wait};
-use queen_http::{EncodedResponse, ResponseHead, write_head};
+use queen_http::{EncodedResponse, ResponseHead, Written, write_head};
 use queen_runtime as runtime;
-use queen_types::{RequestId, TenantId};
+use queen_types::{Origin, RequestId, TenantId};
 
 /// The unfinished requests of one core that end with a pop.
 #[derive(Default)]
@@ -155,11 +155,17 @@ impl RequestHandler {
         // The comma after the first part replaces the opening brace of the pop's body.
         let members = part.body().slice(1..);
         let body_bytes = first.bytes() + members.len();
-        self.connections.respond_shared(request_id, Some(members), |style, out| {
+        let mut write_start = |style, out: &mut _| {
             write_head(out, &ResponseHead::new(200, JSON, style), body_bytes);
             first.put_start(out);
-            delivery.take()
-        });
+            (Written { status: 200, body_bytes: first.bytes() }, delivery.take())
+        };
+        if let Origin::Session(_) = request_id.origin() {
+            self.responder().send_to_session(request_id, members, write_start);
+        } else {
+            let write = |style, out: &mut _| write_start(style, out).1;
+            self.connections.respond_shared(request_id, Some(members), write);
+        }
         delivery
     }
 
@@ -178,9 +184,15 @@ impl RequestHandler {
         first: FirstResult,
     ) -> Submission<Response<'static>> {
         let gone = || Response::Ephemeral(EphemeralResponse::Gone);
-        let has_hung_up = self.connections.has_hung_up(request_id);
         // A long wait must not hold the budget of a large request.
-        self.connections.release_body(request_id);
+        let has_hung_up = if let Origin::Session(_) = request_id.origin() {
+            self.sessions.release_body(request_id);
+            false
+        } else {
+            let has_hung_up = self.connections.has_hung_up(request_id);
+            self.connections.release_body(request_id);
+            has_hung_up
+        };
         let may_wait = first.is_small();
         let Some(Stage::First { tenant, query }) = self.next_pops.begin_pop(request_id, first)
         else {

@@ -1,5 +1,5 @@
 //! A core's offload threads, which keep expensive work from delaying its other connections.
-//! `handler` and `forwarding` decode large requests on them, and `respond` encodes large responses.
+//! `handler`, `session_driver` and `forwarding` decode large requests on them, and `respond` encodes large responses.
 //! Metrics are rendered there in place of decoding, so the connection waits and its order is kept.
 
 use std::io;
@@ -11,8 +11,9 @@ use memchr::memmem;
 
 use super::forwarding::{self, DecodedPayload, LeaderRequest, RelayRequest, has_remote_queue};
 use super::handler::RequestHandler;
-use crate::monitoring::{LocalResponse, ReportCharge};
+use crate::monitoring::{BrokerState, LocalResponse, ReportCharge};
 use crate::routing::intent::Intent;
+use crate::routing::route::Route;
 use crate::routing::router::{self, Routed, Router};
 use queen_api::{ApiError, BodyBytes, Request};
 use queen_http::{FieldSlots, Framing, Head};
@@ -93,6 +94,30 @@ fn may_contain_acks(route_pattern: &str) -> bool {
     route_pattern.split('/').any(|part| matches!(part, "ack" | "transaction" | "cycle"))
 }
 
+/// Decodes a request, and encodes it for the broker that must execute it.
+fn prepare(
+    broker: &BrokerState,
+    route: &Route,
+    request: &Request<'_>,
+    is_follower: bool,
+    known_tenant: Option<TenantId>,
+) -> Prepared {
+    let registry = &broker.registry;
+    match route.decode(request, |tenant| registry.admits(tenant)).map(Intent::into_owned) {
+        Ok(intent) if has_remote_queue(registry, request.tenant, &intent) => {
+            Prepared::Owner(RelayRequest::for_owner(route, request, intent))
+        }
+        Ok(intent @ (Intent::Durable(..) | Intent::Query(..))) if is_follower => {
+            Prepared::Leader(LeaderRequest::new(route, request, intent))
+        }
+        Ok(Intent::Local(render)) => match render(broker, request) {
+            Ok(response) => Prepared::Report(response, known_tenant),
+            Err(err) => Prepared::Local(Err(err)),
+        },
+        intent => Prepared::Local(intent.map_err(shorten)),
+    }
+}
+
 impl RequestHandler {
     /// Decodes a client's request on an offload thread. Returns `None` if the request does not
     /// reach a handler. Decoding does not start once the client `has_left`.
@@ -127,7 +152,7 @@ impl RequestHandler {
         let is_follower = self.leader_client(tenant).is_active();
         let thread = self.offload.for_bytes(body.len());
         let decode = move || {
-            let (registry, _charge) = (&broker.registry, charge);
+            let _charge = charge;
             if has_left.load(Ordering::Relaxed) && !may_contain_acks(route.pattern) {
                 return Prepared::Local(Err(CANCELLED.into()));
             }
@@ -147,21 +172,44 @@ impl RequestHandler {
                 timer_limits,
                 head: Some(&head),
             };
-            match route.decode(&request, |tenant| registry.admits(tenant)).map(Intent::into_owned) {
-                Ok(intent) if has_remote_queue(registry, tenant, &intent) => {
-                    Prepared::Owner(RelayRequest::for_owner(route, &request, intent))
-                }
-                Ok(intent @ (Intent::Durable(..) | Intent::Query(..))) if is_follower => {
-                    Prepared::Leader(LeaderRequest::new(route, &request, intent))
-                }
-                Ok(Intent::Local(render)) => match render(&broker, &request) {
-                    Ok(response) => Prepared::Report(response, known_tenant),
-                    Err(err) => Prepared::Local(Err(err)),
-                },
-                intent => Prepared::Local(intent.map_err(shorten)),
-            }
+            prepare(&broker, route, &request, is_follower, known_tenant)
         };
         Some(Box::new(thread.run(known_tenant, decode).await))
+    }
+
+    /// Like [`Self::decode_off_core`], for a request of a session with this `body`. Stored messages
+    /// may keep its allocation only if it `is_shareable`.
+    pub(super) async fn decode_routed_off_core(
+        &self,
+        route: &'static Route,
+        request: &Request<'_>,
+        body: Bytes,
+        is_shareable: bool,
+    ) -> Prepared {
+        let Request { tenant, pop_default_timeout_ms, timer_limits, .. } = *request;
+        let (path, query) = (request.raw_path.to_vec(), request.raw_query.to_vec());
+        let (broker, principal) = (Arc::clone(&self.broker), request.principal.clone());
+        let is_follower = self.leader_client(tenant).is_active();
+        let thread = self.offload.for_bytes(body.len());
+        let decode = move || {
+            let request = Request {
+                tenant,
+                principal,
+                pattern: route.pattern,
+                raw_path: &path,
+                raw_query: &query,
+                body: if is_shareable {
+                    BodyBytes::owned(&body)
+                } else {
+                    BodyBytes::borrowed(&body)
+                },
+                pop_default_timeout_ms,
+                timer_limits,
+                head: None,
+            };
+            prepare(&broker, route, &request, is_follower, Some(tenant))
+        };
+        thread.run(Some(tenant), decode).await
     }
 
     /// Decodes a request from another broker on an offload thread.

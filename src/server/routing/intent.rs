@@ -59,6 +59,16 @@ impl Intent<'_> {
         }
     }
 
+    /// Whether the response is about as small as the request, or smaller.
+    #[inline]
+    pub(crate) fn has_small_response(&self) -> bool {
+        match self {
+            Intent::Ephemeral(command) => matches!(command, Command::Push(_) | Command::Ack(_)),
+            Intent::Durable(command, _) => matches!(**command, DurableCommand::Push(_)),
+            _ => false,
+        }
+    }
+
     /// Copies what is borrowed from the request.
     pub(crate) fn into_owned(self) -> Intent<'static> {
         match self {

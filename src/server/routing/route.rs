@@ -180,6 +180,22 @@ impl Route {
         matches!(self.handler, Handler::ThenPop(_))
     }
 
+    /// Whether a session can carry its requests. It cannot if the response takes over the connection.
+    /// Nor can it administer the broker, because a proxy that blocks such paths sees no frames.
+    pub(super) fn is_for_sessions(&self) -> bool {
+        let needs_connection = matches!(
+            self.handler,
+            Handler::RequestReply
+                | Handler::Members
+                | Handler::Local(_)
+                | Handler::Dashboard
+                | Handler::PeerLink
+                | Handler::Session
+                | Handler::Subscribe
+        );
+        !needs_connection && self.access != Some(Access::Admin)
+    }
+
     /// The name of the route's method, not counting `HEAD`.
     pub(crate) fn method(&self) -> &'static str {
         match self.methods {

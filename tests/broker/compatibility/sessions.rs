@@ -8,6 +8,7 @@ use bytes::BytesMut;
 use super::variants::{Sample, samples};
 use super::{Encodings, byte_constants, hex};
 use queen_api::{BodyBytes, Failure};
+use queen_messaging::api::session::request::ResponseFrame;
 use queen_messaging::api::session::{control, data};
 use queen_messaging::types::{Body, Call, CallerEvent, Outcome};
 use queen_types::MonoTime;
@@ -123,5 +124,13 @@ fn frames_of_the_broker(encodings: &mut Encodings) -> BTreeSet<u8> {
         add(name, data::message(1, Some("ada"), &"null".into(), expires_at, MonoTime::ZERO));
     }
     add("gap", data::gap(1));
+    let response = ResponseFrame { id: 1, status: 429, body_bytes: 4, needs_receipt: true };
+    for (name, start) in [
+        ("response", response.encode().to_vec()),
+        ("response with Retry-After", response.encode_with_retry_after(b"2")),
+    ] {
+        let (header, headers) = start.split_first_chunk().unwrap();
+        add(name, data::Encoded { header: *header, name: headers, body: &"null".into() });
+    }
     kinds
 }

@@ -9,6 +9,7 @@
 
 mod generator;
 mod routes;
+mod session_requests;
 mod sessions;
 mod state;
 mod traffic;

@@ -14,12 +14,12 @@ use serde_json::Value;
 use self::Ending::{Close, Complete, HalfClose, Reset};
 use super::generator::{Generator, Record, corrupt, field_key};
 use super::routes::{Route, Routes};
-use super::sessions;
 use super::state::{self, TENANTS, Tenant};
-use super::{HANG_TIMEOUT, chance, pick};
+use super::{HANG_TIMEOUT, chance, pick, session_requests, sessions};
 use crate::support::event_stream::SUBSCRIBE_PATH;
 use crate::support::poll::{sleep, step};
 use crate::support::session::SESSION_PATH;
+use crate::support::session::calls::Frame;
 use crate::support::{Broker, Client, Response};
 
 /// Routes below this path affect all tenants, and need a token that is bound to none.
@@ -38,6 +38,8 @@ enum Ending {
 struct Request<'a> {
     route: &'a Route,
     bytes: Vec<u8>,
+    /// The same request for a session.
+    frame: Frame,
     is_long_poll: bool,
     is_broker_wide: bool,
 }
@@ -106,6 +108,7 @@ impl Traffic {
                 1..20 => _ = state::widen_ephemeral(address, tenant),
                 20..120 => self.run_session(rng, address, tenant),
                 120..130 => self.run_event_stream(rng, address, tenant),
+                130..200 => self.run_session_requests(rng, address, tenant),
                 _ => self.run_pipeline(rng, address, tenant),
             }
         }
@@ -136,15 +139,28 @@ impl Traffic {
         }
     }
 
-    fn run_pipeline(&self, rng: &mut Rng, address: SocketAddr, tenant: &'static Tenant) {
+    fn run_session_requests(&self, rng: &mut Rng, address: SocketAddr, tenant: &Tenant) {
+        let requests = self.requests(rng, tenant);
+        let frames = requests.iter().map(|it| (it.frame.clone(), it.is_long_poll)).collect();
+        for (index, response) in session_requests::run(rng, address, tenant, frames) {
+            self.check(&requests[index], &response, tenant);
+        }
+    }
+
+    /// Most of them are for one feature.
+    fn requests<'a>(&'a self, rng: &mut Rng, tenant: &'a Tenant) -> Vec<Request<'a>> {
         let feature = &self.routes.features[rng.usize(..self.routes.features.len())];
         let count = pick(rng, &[1, 1, 1, 1, 1, 1, 2, 2, 2, 4, 4, 4, 8, 8, 16, 70]);
-        let requests = Vec::from_iter((0..count).map(|_| {
+        Vec::from_iter((0..count).map(|_| {
             let other = &self.routes.features[rng.usize(..self.routes.features.len())];
             let routes = pick(rng, &[feature, feature, feature, other]);
             let route = &routes[rng.usize(..routes.len())];
             self.request(rng, route, tenant)
-        }));
+        }))
+    }
+
+    fn run_pipeline(&self, rng: &mut Rng, address: SocketAddr, tenant: &Tenant) {
+        let requests = self.requests(rng, tenant);
         let mut ending = pick(rng, &[Complete, Complete, HalfClose, Close, Reset, Reset]);
         if requests.iter().any(|request| request.is_long_poll) {
             ending = pick(rng, &[Close, Reset]);
@@ -152,7 +168,7 @@ impl Traffic {
         // A race has a short window, so the same requests are abandoned at several points.
         let attempts = match ending {
             Complete | HalfClose => 1,
-            Close | Reset => 1 + 8 / count,
+            Close | Reset => 1 + 8 / requests.len(),
         };
         for _ in 0..attempts {
             match Client::try_connect(address) {
@@ -186,6 +202,8 @@ impl Traffic {
         if chance(rng, 5) {
             corrupt(rng, &mut body);
         }
+        let start = &target[..target.floor_char_boundary(65_000)];
+        let frame = Frame::request(route.method, start).with_bytes(body.clone());
         let is_broker_wide = route.pattern.starts_with(BROKER_WIDE_PREFIX) && chance(rng, 20);
         let token = if is_broker_wide { &state::OPERATOR_TOKEN } else { &tenant.token };
         let mut head = format!("{} {target} HTTP/1.1\r\nhost: localhost\r\n", route.method);
@@ -200,7 +218,8 @@ impl Traffic {
         } else {
             head.push_str(&format!("content-length: {}\r\n\r\n", body.len()));
         }
-        Request { route, bytes: [head.into_bytes(), body].concat(), is_long_poll, is_broker_wide }
+        let bytes = [head.into_bytes(), body].concat();
+        Request { route, bytes, frame, is_long_poll, is_broker_wide }
     }
 
     /// Prefers a record with many of the keys. Some requests get the ids of the other tenant.

@@ -49,9 +49,16 @@ fn each_operation_needs_its_role() {
         (json!({}), 401),
         (json!({"token": "a.b.c"}), 401),
         (json!({"token": token(json!({"exp": 1}))}), 401),
-        (json!({"token": token(json!({"role": "read-only"}))}), 403),
+        (json!({"token": token(json!({"role": "guest"}))}), 403),
     ] {
         assert_rejected(broker.plain_client(), fields, status);
+    }
+    let mut reader = connect(&broker, json!({"role": "read-only"}));
+    for frame in [Frame::call("roles", 1), Frame::publish("roles", 1)] {
+        reader.request(frame).expect_failure(403, "forbidden");
+    }
+    for frame in [subscribe_frame("roles"), serve_frame("roles")] {
+        reader.expect_error(403, "forbidden", frame);
     }
     let client = broker.plain_client().with_header("authorization", &bearer("write-only", "ada"));
     let mut session = Session::connect(client, json!({}));
@@ -65,7 +72,7 @@ fn each_operation_needs_its_role() {
 
     session.expect(200, renew(&token(json!({}))));
     session.expect_error(401, "unauthorized", renew("a.b.c"));
-    session.expect_error(403, "forbidden", renew(&token(json!({"role": "read-only"}))));
+    session.expect_error(403, "forbidden", renew(&token(json!({"role": "guest"}))));
 
     // A member must not outlast the role that allowed it.
     let downgrade = renew(&token(json!({"role": "write-only"})));
@@ -78,6 +85,9 @@ fn each_operation_needs_its_role() {
     assert_eq!(session.reply(call), 1);
     session.unserve(worker);
     session.expect(200, downgrade);
+    session.publish("roles", 1);
+    session.expect(200, renew(&token(json!({"role": "read-only"}))));
+    session.request(Frame::publish("roles", 1)).expect_failure(403, "forbidden");
 }
 
 #[test]

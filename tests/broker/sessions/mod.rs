@@ -7,6 +7,7 @@ mod end_users;
 mod frames;
 mod hostile_users;
 mod limits;
+mod requests;
 mod subscriptions;
 mod tenants;
 

@@ -2,6 +2,7 @@
 //! see [`Session::kept_open`].
 
 pub mod calls;
+pub mod requests;
 pub mod topics;
 
 use std::collections::VecDeque;

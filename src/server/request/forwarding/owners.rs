@@ -32,7 +32,7 @@ use queen_http::EncodedResponse;
 use queen_runtime as runtime;
 use queen_types::limits::{HALF_CLOSE_WINDOW_MS, INLINE_BODY_BYTES_MAX};
 use queen_types::{
-    BrokerNumber, MonoTime, Origin, Placement, PlacementKey, RequestError, RequestId, TenantId,
+    BrokerNumber, MonoTime, Placement, PlacementKey, RequestError, RequestId, TenantId,
 };
 
 /// A broker that takes longer to report its activity is listed as unreachable.
@@ -254,12 +254,9 @@ impl RequestHandler {
         intent: &Intent<'_>,
         request_id: RequestId,
     ) -> bool {
-        let involves_peer = match intent {
-            Intent::Ephemeral(_) => has_remote_queue(&self.registry, tenant, intent),
-            Intent::Listing(_) => request_id.origin() == Origin::Connection,
-            _ => return false,
-        };
-        involves_peer || self.owner_client.must_wait(request_id, None, runtime::now())
+        matches!(intent, Intent::Ephemeral(_) | Intent::Listing(_))
+            && (has_remote_queue(&self.registry, tenant, intent)
+                || self.owner_client.must_wait(request_id, None, runtime::now()))
     }
 
     /// Submits each part to its broker. [`Self::complete_part`] sends the response.

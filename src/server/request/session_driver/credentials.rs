@@ -10,9 +10,6 @@ use queen_auth::{self as auth, Access, AuthError, SessionToken, TenantError};
 use queen_http::Head;
 use queen_types::{RequestError, TenantId};
 
-/// The role that opens a session, besides `end-user`. Operations that consume messages need more.
-const SESSION_ACCESS: Access = Access::Write;
-
 const TENANT_REQUIRED: &str = "connect needs a UUID as its tenant, or in one x-queen-tenant header";
 const HEADER_REQUIRED: &str = "a token without a tenant claim needs the header x-queen-tenant in \
     the handshake; a browser cannot send it, so the proxy must set it";
@@ -35,8 +32,7 @@ impl Credentials {
         let token = match (authenticator, auth::bearer_token(head)) {
             (None, _) | (_, Err(AuthError::Missing)) => None,
             (Some(authenticator), token) => {
-                let principal = authenticator.authorize(head, Some(Access::Authenticated))?;
-                principal.require_unless_end_user(SESSION_ACCESS)?;
+                authenticator.authorize(head, Some(Access::Authenticated))?.require_any_role()?;
                 Some(token?.into())
             }
         };
@@ -87,7 +83,7 @@ impl Credentials {
     ) -> Result<SessionToken, ApiError> {
         let authenticator = router.authenticator.as_ref().expect("the session needs a token");
         let is_replacement = self.token.as_ref().is_some_and(|first| *first != text);
-        let token = authenticator.authorize_session(text, SESSION_ACCESS)?;
+        let token = authenticator.authorize_session(text)?;
         if token.principal.lacks_tenant() {
             if self.tenant == Err(TenantError::Missing) {
                 return Err(RequestError::bad_request(HEADER_REQUIRED).into());

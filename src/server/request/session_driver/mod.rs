@@ -4,14 +4,18 @@ mod credentials;
 mod deliveries;
 mod directory;
 mod event_writer;
+mod pending_requests;
+mod requests;
+mod responses;
 mod sink;
 mod tasks;
+mod unconfirmed;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use slab::Slab;
 
 use super::handler::RequestHandler;
@@ -52,6 +56,10 @@ pub(crate) struct Sessions {
     expensive_turns: TurnQueue,
     /// Like `expensive_turns`, for the requests that list or close sessions.
     scan_turns: TurnQueue,
+    /// The last [`RequestId::generation`] that a session has taken.
+    generation: Cell<u64>,
+    /// Reused for encoding the responses to requests.
+    response_buffer: Cell<BytesMut>,
     shared: Arc<SharedSessionState>,
 }
 
@@ -96,6 +104,8 @@ impl Sessions {
             has_turns: Notify::new(),
             expensive_turns: TurnQueue::default(),
             scan_turns: TurnQueue::default(),
+            generation: Cell::new(0),
+            response_buffer: Cell::default(),
             shared,
         }
     }
@@ -154,7 +164,12 @@ impl Sessions {
         let connections = &handler.connections;
         let slot = self.all.borrow().vacant_key() as u32;
         let calls = connections.connection_budget().charge(None, 0);
-        let sink = SocketSink { socket: Rc::clone(&socket), events: events.clone(), calls };
+        let sink = SocketSink {
+            socket: Rc::clone(&socket),
+            events: events.clone(),
+            calls,
+            requests: None,
+        };
         let session = Session::new(runtime::now(), slot, Arc::clone(&handler.counters), sink);
         let driver = Rc::new(SessionDriver {
             connections: connections.clone(),
@@ -289,6 +304,10 @@ impl SessionDriver {
                 .input(|it, messaging, _| it.abandon(messaging, reason, Departure::Unresponsive));
         }
         self.check_token();
+        self.with_requests(|requests| {
+            requests.pending.shrink();
+            requests.unconfirmed.tick(&self.socket);
+        });
         let handler @ RequestHandler { event_loop, cluster, .. } = self.handler();
         let is_cut_off = matches!(
             cluster.join_state(),

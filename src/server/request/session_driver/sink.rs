@@ -5,6 +5,7 @@ use std::rc::Rc;
 use bytes::BytesMut;
 
 use super::event_writer::EventWriter;
+use super::requests::Requests;
 use queen_messaging::UnsentCall;
 use queen_messaging::api::session::data::Encoded;
 use queen_messaging::api::subscribe::Event;
@@ -23,6 +24,8 @@ pub(crate) struct SocketSink {
     pub(super) socket: Rc<WebSocket<UnsentCall>>,
     pub(super) events: Option<Rc<EventWriter>>,
     pub(super) calls: ConnectionCharge,
+    /// `None` before the session's first request.
+    pub(super) requests: Option<Box<Requests>>,
 }
 
 impl FrameSink for SocketSink {
@@ -80,6 +83,10 @@ impl FrameSink for SocketSink {
 
     fn set_calls(&mut self, calls: usize) {
         self.calls.set(calls.saturating_sub(EXEMPT_CALLS) * CALL_BYTES);
+    }
+
+    fn has_requests(&self) -> bool {
+        self.requests.as_ref().is_some_and(|requests| !requests.pending.is_empty())
     }
 
     fn is_event_stream(&self) -> bool {

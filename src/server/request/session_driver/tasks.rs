@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::SessionDriver;
 use super::credentials::Credentials;
+use super::requests::RequestPause;
 use crate::status::Database;
 use queen_api::{ApiError, BodyBytes};
 use queen_auth::{Principal, SessionToken};
@@ -12,6 +13,7 @@ use queen_cluster::JoinState;
 use queen_messaging::Departure;
 use queen_messaging::api::session::control::{ClientNames, Frame, Operation, decode};
 use queen_messaging::api::session::data::{CallFrame, PublishFrame, check_published};
+use queen_messaging::api::session::request;
 use queen_messaging::api::subscribe::Subscription;
 use queen_messaging::session::{Admission, Client, Pause};
 use queen_net::websocket::decoder::Payload;
@@ -109,6 +111,7 @@ async fn read(driver: Rc<SessionDriver>, credentials: Credentials) {
             Box::pin(wait_for_link(&driver)).await;
         }
     };
+    Box::pin(driver.cancel_requests()).await;
     // A worker would meanwhile get calls that it cannot answer.
     if driver.handler().event_loop.core().messaging_ref().workers_of(driver.slot).next().is_none() {
         Box::pin(driver.connections.take_socket_turn()).await;
@@ -138,7 +141,7 @@ async fn wait_for_core(driver: &SessionDriver) {
 }
 
 #[inline]
-fn must_wait(SessionDriver { socket, .. }: &SessionDriver) -> bool {
+pub(super) fn must_wait(SessionDriver { socket, .. }: &SessionDriver) -> bool {
     socket.has_unread_responses() || socket.is_over_rate()
 }
 
@@ -154,7 +157,7 @@ async fn wait_for_client(
     Ok(socket.wait_for_rate().await)
 }
 
-fn charge_frames(driver: &SessionDriver, frames: u64) {
+pub(super) fn charge_frames(driver: &SessionDriver, frames: u64) {
     if let Some(account) = driver.socket.end_user() {
         account.charge_frames(runtime::now(), frames);
     }
@@ -190,13 +193,23 @@ async fn execute_data(driver: &SessionDriver, message: Message) -> Result<(), Cl
         if driver.socket.is_closing() {
             return Ok(());
         }
-        match driver.input(|session, messaging, now| {
-            session.execute_data(messaging, now, body, &mut rest)
-        })? {
-            Pause::EndOfStep => {}
-            Pause::Backpressure => Box::pin(wait_for_shard(driver)).await,
-            Pause::Broadcast(frame) => Box::pin(broadcast(driver, frame)).await?,
-            Pause::LargePublish(frame) => Box::pin(publish_large(driver, frame)).await?,
+        if request::is_next(rest) && driver.session.borrow().admission().is_some() {
+            match driver.execute_requests(&mut rest)? {
+                RequestPause::EndOfStep => {}
+                RequestPause::Backpressure => Box::pin(wait_for_shard(driver)).await,
+                RequestPause::Expensive(request) => {
+                    Box::pin(driver.start_expensive(*request, &message.payload)).await;
+                }
+            }
+        } else {
+            match driver.input(|session, messaging, now| {
+                session.execute_data(messaging, now, body, &mut rest)
+            })? {
+                Pause::EndOfStep => {}
+                Pause::Backpressure => Box::pin(wait_for_shard(driver)).await,
+                Pause::Broadcast(frame) => Box::pin(broadcast(driver, frame)).await?,
+                Pause::LargePublish(frame) => Box::pin(publish_large(driver, frame)).await?,
+            }
         }
         if rest.is_empty() {
             return Ok(());
@@ -378,5 +391,7 @@ async fn write(driver: Rc<SessionDriver>) {
         socket.output.notified().await;
     }
     socket.discard_output();
+    Box::pin(driver.cancel_requests()).await;
+    Box::pin(driver.requeue_unwritten()).await;
     finish_task(&driver);
 }

@@ -4,7 +4,7 @@ import json
 import socket
 
 import harness
-from harness.frames import CALL, CREDIT, JSON, MESSAGE, PING, PONG, PUBLISH, REPLY, Frame
+from harness.frames import CALL, CREDIT, JSON, MESSAGE, PING, PONG, PUBLISH, RECEIPT, REPLY, REQUEST, RESPONSE, Frame
 
 API = "/api/v1/ephemeral"
 
@@ -100,6 +100,17 @@ class Session(Connection, harness.Session):
 
     def receive_replies(self, payload, count):
         assert self._receive(count, REPLY) == [(number, 0, payload) for number in range(count)]
+
+    def requests(self, *requests, receipts=()):
+        """Sends each path and body in one message, after the receipts for these ids. Returns the responses."""
+        frames = [Frame(RECEIPT, 0, number) for number in receipts]
+        for number, (path, body) in enumerate(requests):
+            line = f"{'GET' if body is None else 'POST'} {API}/{path}".encode()
+            frames.append(Frame(REQUEST, 0, number, name=line, payload=b"" if body is None else encode(body)))
+        self.send(frames)
+        responses = self.receive(len(requests), RESPONSE)
+        assert all(frame.value < 300 for frame in responses), responses
+        return [json.loads(frame.payload) for frame in responses]
 
     def publish(self, queue, payload, count):
         """Publishes `count` messages at once, and waits for their results."""

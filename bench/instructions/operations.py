@@ -129,6 +129,48 @@ def request_by_push_and_pop(broker):
     return broker.count(round_trip, times=1000)
 
 
+def request_by_next_pop(broker):
+    """The same round trip with `push/next`."""
+    clients = {"jobs": Http(broker), "inbox": Http(broker)}
+    query = "?queue={}&batch=1&autoAck=true&wait=true&timeout=120000".format
+    payload = order(3)
+    clients["jobs"].send("pop" + query("jobs"))
+
+    def round_trip():
+        for own, other in [("inbox", "jobs"), ("jobs", "inbox")]:
+            clients[own].send("push/next" + query(own), {"queue": other, "messages": [{"payload": payload}]})
+            [message] = clients[other].receive(200)["messages"]
+            assert message["payload"] == payload
+
+    return broker.count(round_trip, times=1000)
+
+
+def session_pushes(broker, batch, queues=1):
+    """Sends `batch` pushes in one message to full `dropOldest` queues, and counts per push."""
+    session = Session(broker)
+    names = [f"jobs-{number}" for number in range(queues)]
+    options = {"maxLength": 10 * batch // queues, "policy": "dropOldest"}
+    session.requests(*(("configure", {"queue": name, "options": options}) for name in names))
+    pushes = [("push", {"queue": names[at % queues], "messages": [{"payload": PAYLOAD}]}) for at in range(batch)]
+    return broker.count(lambda: session.requests(*pushes), times=2000 if batch == 1 else 100) / batch
+
+
+def session_jobs(broker):
+    """Acks 8 messages and pops the next 8 in one message, as a worker does, and counts per message."""
+    session = Session(broker)
+    for _ in range(50):
+        session.requests(("push", {"queue": "jobs", "messages": [{"payload": PAYLOAD}] * 100}))
+    leased = []
+
+    def work():
+        acks = {"queue": "jobs", "acks": [{"id": message["id"]} for message in leased]}
+        _, popped = session.requests(("ack", acks), ("pop?queue=jobs&batch=8&wait=true", None), receipts=[1])
+        leased[:] = popped["messages"]
+        assert len(leased) == 8
+
+    return broker.count(work, times=400) / 8
+
+
 def http_request(broker):
     """Calls a session's worker over HTTP, in both directions."""
     caller = Http(broker)
@@ -205,6 +247,11 @@ OPERATIONS = {
     "orders_pop_ack_batched": lambda broker: http_push_pop_ack(broker, [order(3)] * 100),
     "orders_push_pop_4k": lambda broker: http_push_pop(broker, [order(53)]),
     "orders_request_reply": request_by_push_and_pop,
+    "orders_request_reply_next": request_by_next_pop,
+    "session_push": lambda broker: session_pushes(broker, batch=1),
+    "session_push_batched": lambda broker: session_pushes(broker, batch=64),
+    "session_push_64_queues": lambda broker: session_pushes(broker, batch=64, queues=64),
+    "session_job": session_jobs,
     "http_request": http_request,
     "call": lambda broker: session_calls(broker, PAYLOAD, batch=1),
     "call_batched": lambda broker: session_calls(broker, PAYLOAD, batch=32),

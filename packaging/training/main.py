@@ -14,6 +14,7 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
+import session_requests
 import sessions
 from broker import Setup, running
 from harness import Broker, HarnessError, wait_until
@@ -33,6 +34,8 @@ IN_MEMORY: list[Workload] = [
     ephemeral.long_polls,
     ephemeral.next_pops,
     ephemeral.short_connections,
+    session_requests.pushes,
+    session_requests.jobs,
     sessions.calls,
     sessions.calls_to_several_workers,
     sessions.steered_calls,

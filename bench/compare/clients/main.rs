@@ -2,6 +2,7 @@
 
 mod batches;
 mod cycles;
+mod ephemeral;
 mod fan_out;
 mod grpc;
 mod pub_sub;
@@ -18,6 +19,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use cycles::Cycle;
+use ephemeral::Transfer;
 use fan_out::Deliveries;
 use queue_client::Pop;
 use queues::Route;
@@ -53,10 +55,16 @@ struct Job {
     /// For `push-on-each-cpu`.
     #[serde(default)]
     generators: Vec<scaling::Generator>,
+    /// This and the next two are for the roles `library-*`.
+    #[serde(default)]
+    queues: Vec<String>,
+    payload: Option<Payload>,
+    #[serde(default)]
+    large_bytes: usize,
 }
 
 /// About 256 bytes of JSON by default. gRPC encodes it with Protocol Buffers instead.
-#[derive(Serialize, Deserialize, prost::Message)]
+#[derive(Clone, Serialize, Deserialize, prost::Message)]
 struct Payload {
     #[prost(uint64, tag = "1")]
     number: u64,
@@ -65,7 +73,7 @@ struct Payload {
 }
 
 /// 76 bytes of JSON.
-#[derive(Serialize, Deserialize, prost::Message)]
+#[derive(Clone, Serialize, Deserialize, prost::Message)]
 #[serde(rename_all = "camelCase")]
 struct Record {
     #[prost(uint32, tag = "1")]
@@ -176,6 +184,12 @@ async fn main() -> Result<()> {
         "deliver" => queues::deliver(url, count, window).await,
         "park" => queues::park(url, count).await,
         "use-queues" => queues::use_queues(url, count).await,
+        "library-push" => ephemeral::push(&job).await,
+        "library-work" if scheme == "redis" => ephemeral::read_streams(&job).await,
+        "library-work" => ephemeral::work(&job).await,
+        "library-calls" => ephemeral::calls(&job, None).await,
+        "library-calls-beside-pushes" => ephemeral::calls(&job, Some(Transfer::Pushes)).await,
+        "library-calls-beside-pops" => ephemeral::calls(&job, Some(Transfer::Pops)).await,
         role => Err(format!("unknown role {role}").into()),
     }
 }

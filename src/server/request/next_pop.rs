@@ -9,7 +9,7 @@ use std::cell::RefCell;
 
 use hashbrown::HashMap;
 
-use super::forwarding::internal_request;
+use super::forwarding::{RelayRequest, internal_request};
 use super::handler::RequestHandler;
 use super::respond::{INLINE_RESPONSE_BYTES_MAX, UnsentDelivery};
 use crate::core::{Response, Submission};
@@ -19,6 +19,9 @@ use crate::routing::routes::EPHEMERAL_POP;
 use queen_api::{ApiError, JSON, Request};
 use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_ephemeral::api::next::{FirstResult, without_wait};
+use queen_ephemeral::api::pop;
+use queen_ephemeral::api::scope::check_command;
+use queen_ephemeral::types::Command;
 use queen_http::{EncodedResponse, ResponseHead, Written, write_head};
 use queen_runtime as runtime;
 use queen_types::{Origin, RequestId, TenantId};
@@ -28,17 +31,25 @@ use queen_types::{Origin, RequestId, TenantId};
 pub(super) struct NextPops(RefCell<HashMap<RequestId, Stage>>);
 
 enum Stage {
-    /// The push or ack is running.
-    First { tenant: TenantId, query: Box<[u8]> },
+    /// The push or ack is running. The pop's `query` is needed if another broker has its queue.
+    First { tenant: TenantId, pop: Command<'static>, query: Box<[u8]> },
     /// The pop is running.
     Pop(FirstResult),
 }
 
 impl NextPops {
     /// Must precede the start of the first part.
-    pub(super) fn insert(&self, request_id: RequestId, request: &Request<'_>) {
+    ///
+    /// # Errors
+    /// The pop is invalid or forbidden, so the first part must not start.
+    fn insert(&self, request_id: RequestId, request: &Request<'_>) -> Result<(), ApiError> {
+        let pop = pop::decode(request)?.into_owned();
+        if let Some(scope) = request.principal.scope() {
+            check_command(scope, &pop)?;
+        }
         let (tenant, query) = (request.tenant, request.raw_query.into());
-        self.0.borrow_mut().insert(request_id, Stage::First { tenant, query });
+        self.0.borrow_mut().insert(request_id, Stage::First { tenant, pop, query });
+        Ok(())
     }
 
     #[inline]
@@ -85,7 +96,7 @@ impl RequestHandler {
         first: Result<Intent<'a>, ApiError>,
         request_id: RequestId,
     ) -> Submission<Response<'a>> {
-        self.next_pops.insert(request_id, request);
+        let first = first.and_then(|it| self.next_pops.insert(request_id, request).map(|()| it));
         let outcome = match self.submit(route, request, first, request_id) {
             Submission::Ready(part) if part.cost_bytes() <= INLINE_RESPONSE_BYTES_MAX => {
                 self.on_part(request_id, part)
@@ -95,6 +106,24 @@ impl RequestHandler {
         // Unlike a brief request it may wait, and unlike a parked one it owes a response after a
         // half-close.
         outcome.ready().map_or(Submission::Pending, Submission::Ready)
+    }
+
+    /// Sends a request that an offload thread has encoded to the owner of its queue. Its pop follows,
+    /// if its route has one.
+    pub(super) fn relay_then_pop(
+        &self,
+        route: &Route,
+        request: &Request<'_>,
+        relayed: RelayRequest<'_>,
+        request_id: RequestId,
+    ) -> Submission<Response<'static>> {
+        if route.pops_next()
+            && let Err(err) = self.next_pops.insert(request_id, request)
+        {
+            return Submission::error(err);
+        }
+        self.relay(request.tenant, relayed, request_id);
+        Submission::Pending
     }
 
     /// Takes the result of either part, and returns the state of the whole request.
@@ -194,7 +223,8 @@ impl RequestHandler {
             has_hung_up
         };
         let may_wait = first.is_small();
-        let Some(Stage::First { tenant, query }) = self.next_pops.begin_pop(request_id, first)
+        let Some(Stage::First { tenant, mut pop, mut query }) =
+            self.next_pops.begin_pop(request_id, first)
         else {
             return Submission::Ready(gone());
         };
@@ -202,15 +232,17 @@ impl RequestHandler {
             // The client may have given up during the first part, and would lose the messages.
             return self.on_part(request_id, gone());
         }
-        let query = if may_wait { query } else { without_wait(&query) };
+        if !may_wait && let Command::Pop(pop) = &mut pop {
+            (pop.wait_ms, query) = (None, without_wait(&query));
+        }
         // The token was checked for both parts before the first one started.
         let request = Request {
             raw_query: &query,
             pop_default_timeout_ms: self.router.pop_default_timeout_ms,
             ..internal_request(tenant, EPHEMERAL_POP.pattern, b"")
         };
-        let intent = EPHEMERAL_POP.decode(&request, |tenant| self.registry.admits(tenant));
-        match self.submit(EPHEMERAL_POP, &request, intent, request_id).map(Response::into_owned) {
+        let intent = self.registry.admits(tenant).map(|()| Intent::Ephemeral(pop));
+        match self.submit(EPHEMERAL_POP, &request, intent.map_err(ApiError::from), request_id) {
             Submission::Ready(response) => self.on_part(request_id, response),
             waiting => waiting,
         }

@@ -16,8 +16,7 @@ use queen_catalog::api::PolicyRequest;
 use queen_durable::permissions;
 use queen_durable::query::Query;
 use queen_durable::types::Command as DurableCommand;
-use queen_ephemeral::api::scope::check_command;
-use queen_ephemeral::api::{listing, pop, push};
+use queen_ephemeral::api::{listing, push};
 use queen_ephemeral::types::Command;
 use queen_http::{Method, ParseError};
 use queen_messaging::api::{members, request, subscribe};
@@ -59,8 +58,8 @@ pub(crate) enum Handler {
     Ephemeral(for<'a> fn(&Request<'a>) -> Result<Command<'a>, RequestError>),
     /// Like `Ephemeral`, but admission is checked after decoding, and not at all for an empty push.
     EphemeralPush,
-    /// Like `Ephemeral`, but the query string describes a pop, which is only checked here. The core
-    /// with the client's connection runs it after the command; see `request::next_pop`.
+    /// Like `Ephemeral`, but the query string describes a pop. The core with the client's connection
+    /// checks it before the command, and runs it afterwards; see `request::next_pop`.
     ThenPop(for<'a> fn(&Request<'a>) -> Result<Command<'a>, RequestError>),
     /// Makes a call, and waits for its reply on the connection's core.
     RequestReply,
@@ -281,7 +280,7 @@ impl Route {
             request.reject_query().map_err(wrap)?;
         }
         Ok(match self.handler {
-            Handler::Ephemeral(decode) => {
+            Handler::Ephemeral(decode) | Handler::ThenPop(decode) => {
                 admit(request.tenant)?;
                 Intent::Ephemeral(decode(request)?)
             }
@@ -291,11 +290,6 @@ impl Route {
                     admit(request.tenant)?;
                 }
                 Intent::Ephemeral(command)
-            }
-            Handler::ThenPop(decode) => {
-                admit(request.tenant)?;
-                check_next_pop(request)?;
-                Intent::Ephemeral(decode(request)?)
             }
             Handler::RequestReply => {
                 admit(request.tenant)?;
@@ -346,14 +340,4 @@ fn segments_match(pattern: &[u8], path: &[u8]) -> bool {
         segments.next().is_some_and(|segment| expected.starts_with(b"{") || segment == expected)
     });
     all_match && (segments.next().is_none() || pattern.contains(&b'*'))
-}
-
-/// Refuses a request whose pop is invalid or forbidden, before its first part can change anything.
-#[inline(never)]
-fn check_next_pop(request: &Request<'_>) -> Result<(), ApiError> {
-    let pop = pop::decode(request)?;
-    if let Some(scope) = request.principal.scope() {
-        check_command(scope, &pop)?;
-    }
-    Ok(())
 }

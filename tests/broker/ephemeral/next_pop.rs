@@ -240,6 +240,11 @@ fn each_part_runs_at_the_owner_of_its_queue() {
         check_failed_push(&mut broker.client(), &owned_by(first), &owned_by(second));
         check_departures(|| broker.client(), &owned_by(first), &owned_by(second));
     }
+    let (remote, large) = (owned_by(2), json!("x".repeat(MIB)));
+    let refused =
+        broker.client().post(&target("push", &remote, "wiat=1"), &push_body(&remote, large));
+    refused.assert_error(400, "ephemeral_bad_request");
+    assert_eq!(remote.pop(""), []);
     check_acks(&mut broker.client(), &owned_by(2));
     check_failed_pop(broker.client(), &owned_by(1), &owned_by(2));
 }

@@ -273,10 +273,8 @@ impl SessionDriver {
                 pushes.submit();
             }
             Prepared::Owner(relayed) if let Some(request_id) = self.begin(&routed, kind) => {
-                if route.pops_next() {
-                    handler.next_pops.insert(request_id, request);
-                }
-                handler.relay(request.tenant, relayed, request_id);
+                let outcome = handler.relay_then_pop(route, request, relayed, request_id);
+                outcome.ready().into_iter().for_each(|it| handler.responder().send(request_id, it));
             }
             Prepared::Leader(for_leader) if let Some(request_id) = self.begin(&routed, kind) => {
                 handler.forward(request.tenant, for_leader, request_id);

@@ -57,8 +57,7 @@ def test_response_that_crosses_the_close_of_a_worker_spends_no_attempt(client, p
     client.close_worker()
     proxy.held_response = b""
     queues.work(queue, concurrency=1, **options)
-    # The durable queue allows no retry, and its count includes deliveries that were taken back.
-    assert client.expect_job("crossing").attempt == 1 or kind == "durable"
+    assert client.expect_job("crossing").attempt == 1
 
 
 def test_pop_that_is_taken_gets_a_receipt_and_stays_delivered(client, broker, proxy, name):

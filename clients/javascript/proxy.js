@@ -1,10 +1,12 @@
 // Selects a proxy from the environment by curl's rules, and tunnels through it. Only for Node.js.
 
-import http from "node:http";
 import https from "node:https";
 import { BlockList, isIP } from "node:net";
 import querystring from "node:querystring";
 import { connect } from "node:tls";
+
+// An import would evaluate the module's lazy exports, which load a second copy of undici.
+const http = process.getBuiltinModule("node:http");
 
 const DEFAULT_PORT = 1080;
 const VARIABLES = {

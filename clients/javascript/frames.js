@@ -22,19 +22,24 @@ const UNIT_BYTES_MAX = 3;
 
 const viewOf = (bytes) => new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
 
+/** Creating a `DataView` for each message would take longer than reading a few frames. */
+const readUint32 = (bytes, at) =>
+  (bytes[at] | (bytes[at + 1] << 8) | (bytes[at + 2] << 16) | (bytes[at + 3] << 24)) >>> 0;
+
 /** A received frame, which refers to its message. */
 class Frame {
-  constructor(bytes, view, start) {
+  constructor(bytes, start) {
+    if (start + HEADER_BYTES > bytes.length) throw new RangeError("a data frame is cut short");
     this.bytes = bytes;
     this.type = bytes[start];
     this.flags = bytes[start + 1];
-    this.id = view.getUint32(start + 4, true);
-    this.member = view.getUint32(start + 8, true);
-    this.value = view.getUint32(start + 12, true);
+    this.id = readUint32(bytes, start + 4);
+    this.member = readUint32(bytes, start + 8);
+    this.value = readUint32(bytes, start + 12);
     this.nameStart = start + HEADER_BYTES;
-    this.headersStart = this.nameStart + view.getUint16(start + 2, true);
-    this.payloadStart = this.headersStart + view.getUint32(start + 16, true);
-    this.end = this.payloadStart + view.getUint32(start + 20, true);
+    this.headersStart = this.nameStart + (readUint32(bytes, start) >>> 16);
+    this.payloadStart = this.headersStart + readUint32(bytes, start + 16);
+    this.end = this.payloadStart + readUint32(bytes, start + 20);
   }
 
   /** These methods throw a `TypeError` for invalid UTF-8. */
@@ -61,9 +66,8 @@ class Frame {
 
 /** Calls `onFrame` for each frame of a binary message. */
 export function readFrames(bytes, onFrame) {
-  const view = viewOf(bytes);
   for (let start = 0; start < bytes.length;) {
-    const frame = new Frame(bytes, view, start);
+    const frame = new Frame(bytes, start);
     if (frame.end > bytes.length) throw new RangeError("a data frame is cut short");
     start = frame.end;
     onFrame(frame);
@@ -78,7 +82,7 @@ export class FrameJoiner {
   /** Returns a message of complete frames, or `null` if more parts follow. */
   add(message) {
     if (!this.#frame) {
-      const { end } = new Frame(message, viewOf(message), 0);
+      const { end } = new Frame(message, 0);
       if (end <= message.length) return message;
       [this.#frame, this.#length] = [platform.allocate(end), 0];
     }
@@ -117,7 +121,9 @@ export class FrameWriter {
     const textLength = name.length + headers.length + (isText ? payload.length : 0);
     const optionsBytes = options ? options.length : 0;
     this.#reserve(HEADER_BYTES + optionsBytes + UNIT_BYTES_MAX * textLength + (isText ? 0 : payload.length));
-    const [bytes, view, start] = [this.#bytes, this.#view, this.#end];
+    const bytes = this.#bytes;
+    const view = this.#view;
+    const start = this.#end;
     const nameStart = start + HEADER_BYTES;
     const headersStart = this.#writeText(name, nameStart + optionsBytes);
     const payloadStart = this.#writeText(headers, headersStart);

@@ -8,7 +8,7 @@ import { readFileSync } from "node:fs";
 import { constants } from "node:os";
 import { json } from "node:stream/consumers";
 import { callbackify, promisify } from "node:util";
-import WebSocket from "ws";
+import { Sender, WebSocket } from "ws";
 import { connectTimeoutMs } from "./connection.js";
 import { isBrokerError } from "./errors.js";
 import { platform } from "./platform.js";
@@ -23,6 +23,8 @@ const HEADERS = { "user-agent": "queen-rpc", "accept-encoding": "identity" };
 
 /** Node.js abandons an address when it tries the next, so that delay must grow with the timeout. */
 const tcpOptions = (timeoutMs) => ({ autoSelectFamilyAttemptTimeout: timeoutMs >> 3 });
+
+const BINARY_MESSAGE = { fin: true, opcode: 2, mask: true, readOnly: true, rsv1: false };
 
 /** Adds what a browser hides: the progress of a large message, and why a handshake failed. */
 class Socket extends WebSocket {
@@ -46,6 +48,17 @@ class Socket extends WebSocket {
 
   get bytesRead() {
     return this.#stream?.bytesRead;
+  }
+
+  /** This allocates no event. */
+  onMessage(receive) {
+    this.on("message", (data, isBinary) => receive(isBinary ? data : data.toString()));
+  }
+
+  /** The options that `WebSocket.send` builds cost more than framing. It queues nothing without compression. */
+  send(message) {
+    if (typeof message === "string") super.send(message);
+    else for (const bytes of Sender.frame(message, BINARY_MESSAGE)) this.#stream.write(bytes);
   }
 
   unref() {
@@ -144,11 +157,24 @@ for (const key of Object.getOwnPropertySymbols(emptyContext)) {
   if (key.description === "context_frame") emptyContext[key] = undefined;
 }
 
-function isolate(callback, scope) {
-  const run = scope ? () => scopes.run(scope, callback) : callback;
-  // With a shared resource, `enterWith` in one callback would affect later ones.
-  return emptyContext.runInAsyncScope(() => new AsyncResource("queen").runInAsyncScope(run));
+// Only with --no-async-context-frame, `enterWith` changes the resource, and so would affect later callbacks.
+const probe = new AsyncLocalStorage();
+const probed = new AsyncResource("queen");
+probed.runInAsyncScope(() => probe.enterWith(true));
+const needsOwnResource = probed.runInAsyncScope(() => probe.getStore());
+probe.disable();
+
+function runInScope(callback, scope) {
+  // Unlike `run`, this copies the context only once. The resource restores it.
+  if (scope) scopes.enterWith(scope);
+  return callback();
 }
+
+const runInOwnResource = (callback, scope) =>
+  new AsyncResource("queen").runInAsyncScope(runInScope, null, callback, scope);
+
+const isolate = (callback, scope) =>
+  emptyContext.runInAsyncScope(needsOwnResource ? runInOwnResource : runInScope, null, callback, scope);
 
 const readValidText = platform.readText;
 

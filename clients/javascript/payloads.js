@@ -75,9 +75,15 @@ export function checkReceived(value = null) {
 
 function hasLargeNumber(value) {
   if (typeof value === "number") return Math.abs(value) > Number.MAX_SAFE_INTEGER;
-  if (Array.isArray(value)) return value.some(hasLargeNumber);
-  if (typeof value !== "object") return false;
-  for (const key in value) if (hasLargeNumber(value[key])) return true;
+  return typeof value === "object" && containsLargeNumber(value);
+}
+
+function containsLargeNumber(value) {
+  if (Array.isArray(value)) {
+    for (let index = 0; index < value.length; index++) if (hasLargeNumber(value[index])) return true;
+  } else {
+    for (const key in value) if (hasLargeNumber(value[key])) return true;
+  }
   return false;
 }
 
@@ -119,7 +125,8 @@ export function decodeHeaders(frame) {
 export function decodeOutcome(frame, withHeaders) {
   try {
     if (frame.type === REPLY) {
-      const [payload, headers] = [decodePayload(frame), decodeHeaders(frame)];
+      const payload = decodePayload(frame);
+      const headers = decodeHeaders(frame);
       return withHeaders ? { payload, headers } : payload;
     }
     const { error, data = null } = fromJson(frame.payloadText());

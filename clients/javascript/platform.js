@@ -9,12 +9,21 @@ async function fetchText(url, options) {
   return { status: response.status, type: response.headers.get("content-type"), text: await response.text() };
 }
 
+/** Adds `onMessage(receive)`, whose callback gets a string or a `Uint8Array`. */
+function openSocket(url) {
+  const socket = new WebSocket(url);
+  const onMessage = (receive) => {
+    socket.onmessage = ({ data }) => receive(typeof data === "string" ? data : new Uint8Array(data));
+  };
+  return Object.assign(socket, { binaryType: "arraybuffer", onMessage });
+}
+
 export const platform = {
   /** A browser shows a page neither the pings of RFC 6455 nor the progress of a message. */
   isBrowser: true,
   /** Returns the URL of the proxy for a broker, if the library has to use one itself. */
   selectProxy: (_url) => undefined,
-  openSocket: (url) => Object.assign(new WebSocket(url), { binaryType: "arraybuffer" }),
+  openSocket,
   /** Returns a function like `fetchText`, which follows no redirect. */
   createFetch: () => fetchText,
   /** Unlike `randomUUID`, `getRandomValues` is available on insecure origins. */

@@ -83,7 +83,7 @@ export class Session {
     this.#connectTicks = Math.ceil(timeoutMs / TICK_MS);
     this.#proxy = proxy;
     this.#socket = platform.openSocket(url, { tenant, tls, proxy, timeoutMs });
-    this.#socket.onmessage = ({ data }) => this.#receive(data);
+    this.#socket.onMessage((data) => this.#receive(data));
     this.#socket.onerror = ({ message, error }) => {
       this.hasTimedOut ||= error?.code === "ETIMEDOUT";
       this.abort(message || error?.code || "connection failed");
@@ -293,7 +293,7 @@ export class Session {
     this.#silentTicks = 0;
     try {
       if (typeof data === "string") for (const frame of parseJson(data)) this.#onControl(frame);
-      else this.#receiveData(data instanceof Uint8Array ? data : new Uint8Array(data));
+      else this.#receiveData(data);
     } catch (error) {
       this.abort(`malformed message: ${error.message}`);
     }

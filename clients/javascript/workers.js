@@ -133,8 +133,12 @@ export class Worker {
     return (await this.send("GET", path, { waitMs, isRepeated, signal: this.#pops.signal }))?.messages ?? [];
   }
 
-  /** Like `Requests.send`, without a time limit. A problem is reported once for all requests that it delays. */
-  send(method, path, { isRepeated = isTemporary, ...options }) {
+  /**
+   * Like `Requests.send`, without a time limit. A problem is reported once for all requests that it delays.
+   * `options` must not be shared, because this completes them.
+   */
+  send(method, path, options) {
+    const { isRepeated = isTemporary } = options;
     const shouldRetry = (error) => {
       const isRejected = error.status === 401 && !this.connection.credentials.tokens;
       if (isRejected) this.connection.onRejected(error);
@@ -145,9 +149,11 @@ export class Worker {
       this.#problems.set(options, problem);
       return true;
     };
+    options.shouldRetry = shouldRetry;
+    options.canResend = true;
+    options.onEnded = () => this.#problems.delete(options);
     if (!options.isRenewal) options.limit = this.#requestLimit;
-    const onEnded = () => this.#problems.delete(options);
-    return this.requests.send(method, path, { ...options, canResend: true, shouldRetry, onEnded });
+    return this.requests.send(method, path, options);
   }
 
   /** Calls `run` with a new slot, which is free again when that has ended. */

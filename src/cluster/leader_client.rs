@@ -8,24 +8,23 @@
 //! A stopping leader also holds its clients' requests here, for its successor. Otherwise its engine
 //! would spool the pending pushes when the term ends, and later ones could overtake them.
 //!
-//! Pipelined requests of a client connection execute in order, by three rules:
+//! The requests of a client's connection or session execute in order, by three rules:
 //!
 //! 1. They leave the queue in order, and a link preserves that order.
 //! 2. They are never in flight to two destinations at once, and a rejected request waits for the
 //!    outcomes of those in flight.
 //! 3. A rejected request fails, instead of being rerouted, if a later one may have been executed.
 //!
-//! Long polls are exempt from rules 2 and 3, since only other pops can be pending with them.
+//! Long polls are exempt from rules 2 and 3, because they would hold up the others.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hashbrown::HashSet;
+use hashbrown::{HashMap, HashSet};
 use uuid::Uuid;
 
 use super::link::CHUNK_BYTES;
@@ -56,7 +55,7 @@ pub enum RequestKind {
 }
 
 impl RequestKind {
-    fn may_wait(&self) -> bool {
+    pub fn may_wait(&self) -> bool {
         matches!(self, RequestKind::LongPoll | RequestKind::WaitingQuery)
     }
 }
@@ -86,7 +85,9 @@ struct Connection {
 
 #[derive(Default)]
 struct Requests {
-    pending: BTreeMap<RequestId, Pending>,
+    pending: HashMap<RequestId, Pending>,
+    /// Those to which rules 2 and 3 apply, by their connection and sequence number.
+    ordered: BTreeMap<(u32, u64), RequestId>,
     /// The pending requests that are not in flight, by sequence number.
     queue: BTreeMap<u64, RequestId>,
     next_sequence: u64,
@@ -454,6 +455,9 @@ impl Requests {
         self.next_sequence += 1;
         self.bytes.add(tenant, size_of::<Pending>() + payload.len());
         self.queue.insert(sequence, request_id);
+        if kind != RequestKind::LongPoll {
+            self.ordered.insert((request_id.connection, sequence), request_id);
+        }
         let pending = Pending {
             sequence,
             tenant,
@@ -495,34 +499,40 @@ impl Requests {
     fn remove(&mut self, request_id: RequestId) -> Option<Pending> {
         let pending = self.pending.remove(&request_id)?;
         self.queue.remove(&pending.sequence);
+        self.ordered.remove(&(request_id.connection, pending.sequence));
         self.bytes.subtract(pending.tenant, size_of::<Pending>() + pending.payload.len());
         Some(pending)
     }
 
     /// Removes a request that the leader may have executed (rule 3).
     fn remove_executed(&mut self, request_id: RequestId) -> Pending {
-        for (_, earlier) in self.pending.range_mut(*same_connection(request_id).start()..request_id)
-        {
-            earlier.overtaken = true;
+        let executed = self.remove(request_id).expect("sent requests are pending");
+        if executed.kind != RequestKind::LongPoll {
+            let connection = request_id.connection;
+            let earlier = self.ordered.range((connection, 0)..(connection, executed.sequence));
+            for (_, request_id) in earlier.rev() {
+                let pending =
+                    self.pending.get_mut(request_id).expect("ordered requests are pending");
+                // Those before it were marked with it.
+                if std::mem::replace(&mut pending.overtaken, true) {
+                    break;
+                }
+            }
         }
-        self.remove(request_id).expect("sent requests are pending")
+        executed
     }
 
     /// Whether the request may go to `destination`, where `None` is this broker (rule 2).
     fn keeps_order(&self, request_id: RequestId, destination: Option<&Rc<Outbound>>) -> bool {
         let shared_link =
             destination.filter(|_| self.pending[&request_id].first_rejected_at.is_none());
-        self.pending
-            .range(same_connection(request_id))
-            .filter(|(_, other)| other.kind != RequestKind::LongPoll)
-            .filter_map(|(_, other)| other.sent_on.as_ref())
-            .all(|link| shared_link.is_some_and(|shared| Rc::ptr_eq(link, shared)))
+        let connection = request_id.connection;
+        // By the same rule, all that are in flight have one link.
+        self.ordered
+            .range((connection, 0)..=(connection, u64::MAX))
+            .find_map(|(_, other)| self.pending[other].sent_on.as_ref())
+            .is_none_or(|link| shared_link.is_some_and(|shared| Rc::ptr_eq(link, shared)))
     }
-}
-
-fn same_connection(request_id: RequestId) -> RangeInclusive<RequestId> {
-    let numbered = |request| RequestId { request, ..request_id };
-    numbered(0)..=numbered(u64::MAX)
 }
 
 #[cfg(test)]
@@ -572,6 +582,22 @@ mod tests {
             let expected = if kind == RequestKind::Other { long_ago } else { now };
             assert_eq!(requests.pending[&request_id].first_rejected_at, Some(expected));
         }
+    }
+
+    #[test]
+    fn order_of_a_session_is_that_of_arrival_and_leaves_out_long_polls() {
+        let mut requests = Requests::default();
+        let ids = [(1, 9), (1, 8), (2, 3), (2, 1)]
+            .map(|(generation, id)| RequestId::of_session(0, 0, generation, id));
+        let kinds =
+            [RequestKind::Other, RequestKind::LongPoll, RequestKind::Other, RequestKind::Other];
+        for (request_id, kind) in ids.into_iter().zip(kinds) {
+            requests.insert(request_id, None, kind, Bytes::new(), None);
+        }
+        requests.remove_executed(ids[1]);
+        assert!(!requests.pending[&ids[0]].overtaken);
+        requests.remove_executed(ids[2]);
+        assert!(requests.pending[&ids[0]].overtaken && !requests.pending[&ids[3]].overtaken);
     }
 
     #[test]

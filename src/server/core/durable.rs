@@ -20,7 +20,6 @@ use queen_durable::storage::lease_id::lease_log_group;
 use queen_durable::types::{Command, Reply as DurableReply};
 use queen_types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
 
-const PENDING_NOTIFICATIONS_MAX: usize = 4_096;
 const NOTIFY_RETRY_MS: u64 = 20;
 
 /// Lease releases and cancellations to resend because the engine inbox was full.
@@ -148,8 +147,9 @@ impl ShardCore {
 
     /// Sends a command that has no reply, retrying while the inbox is full.
     pub(super) fn notify_engine(&mut self, now: MonoTime, log_group: LogGroup, command: Command) {
-        // Dropping a notification is safe: leases expire and long polls time out.
-        if self.engine.is_none() || self.notifications.requests.len() == PENDING_NOTIFICATIONS_MAX {
+        // None may be dropped: an `autoAck` pop would keep waiting, and take messages for nobody. Each
+        // is about a pop that the engine has accepted, so they stop coming while its inbox is full.
+        if self.engine.is_none() {
             return;
         }
         let request = EngineRequest::new(RequestId::NONE, TenantId::DEFAULT, command);

@@ -69,6 +69,18 @@ impl Intent<'_> {
         }
     }
 
+    /// Whether the response can deliver messages.
+    #[inline]
+    pub(crate) fn pops(&self) -> bool {
+        match self {
+            Intent::Ephemeral(command) => matches!(command, Command::Pop(_)),
+            Intent::Durable(command, _) => {
+                matches!(**command, DurableCommand::Pop(_) | DurableCommand::AckAndPop { .. })
+            }
+            _ => false,
+        }
+    }
+
     /// Copies what is borrowed from the request.
     pub(crate) fn into_owned(self) -> Intent<'static> {
         match self {

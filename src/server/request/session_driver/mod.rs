@@ -1,5 +1,6 @@
 //! Drives the [`Session`]s of one core: their sockets, tokens and timers.
 
+mod cancellation;
 mod credentials;
 mod deliveries;
 mod directory;

@@ -19,6 +19,8 @@ pub(super) enum Kind {
     Write,
     /// It ends soon, and its response may have up to [`UNBUDGETED_BYTES`] that no budget can refuse.
     Read,
+    /// Like `Read`, and it can deliver messages.
+    Pop,
     /// It may wait for messages. If the client is not reading by then, they go back to their queue.
     LongPoll,
     /// Like `LongPoll`, but after a push or an ack, so its response must not become an error.
@@ -30,6 +32,11 @@ impl Kind {
     pub(super) fn may_wait(self) -> bool {
         matches!(self, Kind::LongPoll | Kind::NextPop)
     }
+
+    #[inline]
+    pub(super) fn may_deliver(self) -> bool {
+        self == Kind::Pop || self.may_wait()
+    }
 }
 
 #[derive(Debug)]
@@ -37,6 +44,10 @@ pub(super) struct Pending {
     generation: u64,
     pub(super) tag: RequestTag,
     pub(super) kind: Kind,
+    /// Whether it may change something. It then runs to its end, and keeps its charges until then.
+    is_write: bool,
+    /// It is a write whose client no longer wants the response.
+    pub(super) is_abandoned: bool,
     /// Its part of the connection budget.
     bytes: usize,
     /// A large body counts against the request budget instead.
@@ -88,16 +99,25 @@ impl PendingRequests {
         request_id: RequestId,
         tag: RequestTag,
         kind: Kind,
+        is_get: bool,
         request_bytes: usize,
         body_charge: BufferCharge,
     ) {
         let response_bytes = match kind {
             Kind::Write | Kind::LongPoll => 0,
-            Kind::Read | Kind::NextPop => UNBUDGETED_BYTES,
+            Kind::Read | Kind::Pop | Kind::NextPop => UNBUDGETED_BYTES,
         };
         let bytes =
             REQUEST_BYTES + request_bytes.saturating_sub(body_charge.bytes()) + response_bytes;
-        let pending = Pending { generation: request_id.generation, tag, kind, bytes, body_charge };
+        let pending = Pending {
+            generation: request_id.generation,
+            tag,
+            kind,
+            is_write: !is_get && !kind.may_wait(),
+            is_abandoned: false,
+            bytes,
+            body_charge,
+        };
         self.by_id.insert(request_id.request as u32, pending);
         self.waiting += usize::from(kind.may_wait());
         self.set_bytes(self.bytes + bytes);
@@ -110,16 +130,18 @@ impl PendingRequests {
         self.remove(request_id.request as u32)
     }
 
-    /// Removes a request, and returns its generation.
-    pub(super) fn cancel(&mut self, id: u32) -> Option<u64> {
-        Some(self.remove(id)?.generation)
+    /// Gives up on a response. Returns the request's generation if the caller must cancel it, which
+    /// is not so for a write, unless this `is_final`.
+    pub(super) fn abandon(&mut self, id: u32, is_final: bool) -> Option<u64> {
+        let pending = self.by_id.get_mut(&id)?;
+        pending.is_abandoned = true;
+        if pending.is_write && !is_final { None } else { Some(self.remove(id)?.generation) }
     }
 
-    /// Removes all requests, and returns the id and the generation of each.
-    pub(super) fn cancel_all(&mut self) -> Vec<(u32, u64)> {
-        self.waiting = 0;
-        self.set_bytes(0);
-        self.by_id.drain().map(|(id, pending)| (id, pending.generation)).collect()
+    /// Calls [`Self::abandon`] for all requests. Returns the id and generation of those to cancel.
+    pub(super) fn abandon_all(&mut self, is_final: bool) -> Vec<(u32, u64)> {
+        let ids = Vec::from_iter(self.by_id.keys().copied());
+        ids.into_iter().filter_map(|id| Some((id, self.abandon(id, is_final)?))).collect()
     }
 
     pub(super) fn release_body(&mut self, request_id: RequestId) {

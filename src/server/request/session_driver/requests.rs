@@ -1,4 +1,4 @@
-//! Starts and cancels the requests of a session, which name a route as HTTP requests do.
+//! Starts the requests of a session, which name a route as HTTP requests do.
 //!
 //! From its routing on, such a request takes the same path as one of a connection. Its id has
 //! [`Origin::Session`](queen_types::Origin::Session), by which `respond` passes it to `responses`.
@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::SessionDriver;
 use super::pending_requests::{Kind, PendingRequests};
-use super::responses::HttpResponse;
+use super::responses::{BACKLOGGED, HttpResponse};
 use super::tasks::{charge_frames, must_wait};
 use super::unconfirmed::Unconfirmed;
 use crate::request::offload::{self, Prepared};
@@ -18,10 +18,8 @@ use queen_api::{ApiError, BodyBytes, Request};
 use queen_messaging::api::session::data::{self, Frame};
 use queen_messaging::api::session::request::{self, RequestFrame};
 use queen_messaging::session::{DUPLICATE_ID, MALFORMED, STOPPING};
-use queen_net::HttpService;
 use queen_net::websocket::CloseReason;
 use queen_net::websocket::decoder::Payload;
-use queen_runtime as runtime;
 use queen_types::{RequestError, RequestId, RequestTag, TenantId};
 
 /// The part of a message that is executed before its responses are sent.
@@ -37,7 +35,7 @@ const TOO_MANY_WAITING: RequestError = RequestError::Overloaded {
 pub(super) struct Requests {
     pub(super) tenant: TenantId,
     /// Changes with each cancellation, so that a late result cannot reach a request with the same id.
-    generation: u64,
+    pub(super) generation: u64,
     pub(super) pending: PendingRequests,
     pub(super) unconfirmed: Unconfirmed,
 }
@@ -68,11 +66,11 @@ impl SessionDriver {
     }
 
     #[inline]
-    fn requests<T>(&self, action: impl FnOnce(&mut Requests) -> T) -> T {
+    pub(super) fn requests<T>(&self, action: impl FnOnce(&mut Requests) -> T) -> T {
         self.with_requests(action).expect("created at the first frame")
     }
 
-    fn next_generation(&self) -> u64 {
+    pub(super) fn next_generation(&self) -> u64 {
         let generation = &self.handler().sessions.generation;
         generation.update(|last| last + 1);
         generation.get()
@@ -218,6 +216,7 @@ impl SessionDriver {
             Ok(_) if routed.route.pops_next() => Kind::NextPop,
             Ok(intent) if intent.has_small_response() => Kind::Write,
             Ok(intent) if intent.is_long_poll() => Kind::LongPoll,
+            Ok(intent) if intent.pops() => Kind::Pop,
             Ok(_) => Kind::Read,
         };
         if let Some(request_id) = self.begin(routed, kind) {
@@ -234,11 +233,8 @@ impl SessionDriver {
     ) -> Option<RequestId> {
         let handler = self.handler();
         let untimed = RequestTag::untimed(route.index());
-        let has_room =
-            |it: &mut Requests| it.pending.has_room_to_wait(self.socket.allows_pipelining());
-        let is_listening = self.connections.is_listening();
-        if !is_listening || (kind.may_wait() && !self.requests(has_room)) {
-            self.reject(*id, untimed, if is_listening { TOO_MANY_WAITING } else { STOPPING });
+        if let Err(err) = self.check_load(kind) {
+            self.reject(*id, untimed, err);
             return None;
         }
         let tag = if kind.may_wait() { untimed } else { handler.recorder.begin(route.index()) };
@@ -247,13 +243,30 @@ impl SessionDriver {
         let request_id = self.requests(|it| {
             let request_id = RequestId::of_session(handler.core_id, self.slot, it.generation, *id);
             let request_bytes = line.len() + body_bytes;
-            it.pending.insert(request_id, tag, kind, request_bytes, budget.charge(body_bytes));
+            let (is_get, charge) = (route.method() == "GET", budget.charge(body_bytes));
+            it.pending.insert(request_id, tag, kind, is_get, request_bytes, charge);
             request_id
         });
         if route.is_audited {
             handler.audit.begin(request_id, route, request, self.socket.peer_address());
         }
         Some(request_id)
+    }
+
+    #[inline]
+    fn check_load(&self, kind: Kind) -> Result<(), RequestError> {
+        if !self.connections.is_listening() {
+            return Err(STOPPING);
+        }
+        if !kind.may_deliver() {
+            return Ok(());
+        }
+        self.requests(|Requests { pending, unconfirmed, .. }| {
+            if kind.may_wait() && !pending.has_room_to_wait(self.socket.allows_pipelining()) {
+                return Err(TOO_MANY_WAITING);
+            }
+            if unconfirmed.is_full() { Err(BACKLOGGED) } else { Ok(()) }
+        })
     }
 
     /// Decodes a request of `message` on an offload thread, and starts it. The later frames wait
@@ -265,7 +278,11 @@ impl SessionDriver {
         let is_shareable = message.is_owned && body.len() >= message.bytes.len() / 8 * 7;
         let prepared = handler.decode_routed_off_core(route, request, body, is_shareable).await;
         self.socket.excuse_silence();
-        let kind = if route.pops_next() { Kind::NextPop } else { Kind::Read };
+        let kind = match &prepared {
+            Prepared::Leader(for_leader) if for_leader.may_wait() => Kind::LongPoll,
+            _ if route.pops_next() => Kind::NextPop,
+            _ => Kind::Read,
+        };
         match prepared {
             Prepared::Local(intent) => {
                 let mut pushes = PendingPushes::new(handler, request.tenant);
@@ -283,42 +300,5 @@ impl SessionDriver {
             Prepared::Report(..) => unreachable!("sessions cannot use the routes of reports"),
         }
         handler.flush_if_due();
-    }
-
-    /// Ends a request without a response, or takes back the messages of its response.
-    #[cold]
-    fn cancel_request(&self, id: u32) {
-        let handler = self.handler();
-        let (cancelled, delivery) = self.requests(|it| {
-            it.generation = self.next_generation();
-            (it.pending.cancel(id), it.unconfirmed.remove(&self.socket, id))
-        });
-        if let Some(generation) = cancelled {
-            handler.cancel(RequestId::of_session(handler.core_id, self.slot, generation, id));
-        }
-        handler.responder().requeue(delivery);
-    }
-
-    /// Cancels the pending requests of a session that is ending. None gets a response from now on.
-    pub(super) async fn cancel_requests(&self) {
-        let handler = self.handler();
-        let cancelled = self.with_requests(|requests| requests.pending.cancel_all());
-        for (count, (id, generation)) in (1..).zip(cancelled.into_iter().flatten()) {
-            handler.cancel(RequestId::of_session(handler.core_id, self.slot, generation, id));
-            if count % STEP_FRAMES == 0 {
-                runtime::yield_now().await;
-            }
-        }
-    }
-
-    /// Requeues the messages of the responses that were not written. Nothing may be written afterwards.
-    pub(super) async fn requeue_unwritten(&self) {
-        let unwritten = self.with_requests(|it| it.unconfirmed.take_unwritten(&self.socket));
-        for (count, delivery) in (1..).zip(unwritten.into_iter().flatten()) {
-            self.handler().responder().requeue(Some(delivery));
-            if count % STEP_FRAMES == 0 {
-                runtime::yield_now().await;
-            }
-        }
     }
 }

@@ -16,8 +16,9 @@ use queen_net::websocket::WebSocket;
 use queen_types::limits::{SESSION_UNSENT_BYTES_MAX, UNBUDGETED_BYTES};
 use queen_types::{Origin, RequestError, RequestId, RequestTag, TenantId};
 
-const NOT_READING: RequestError = RequestError::Overloaded {
-    text: "too many earlier responses are still waiting to be read; retry shortly",
+pub(super) const BACKLOGGED: RequestError = RequestError::Overloaded {
+    text: "too many earlier responses of this session are unread or have had no receipt; read and \
+           confirm them, and then retry",
 };
 
 /// An HTTP response whose body may continue outside its buffer.
@@ -131,11 +132,14 @@ impl Requests {
         };
         handler.audit.finish(request_id, Some(&response.text));
         let (id, bytes) = (request_id.request as u32, response.body_bytes());
-        if socket.is_closing() {
+        if pending.is_abandoned || socket.is_closing() {
             return;
         }
-        if pending.kind == Kind::LongPoll && !socket.can_hold(bytes, SESSION_UNSENT_BYTES_MAX) {
-            HttpResponse::error(NOT_READING).send(handler, socket, id, pending.tag, false);
+        if pending.kind == Kind::LongPoll
+            && (!socket.can_hold(bytes, SESSION_UNSENT_BYTES_MAX)
+                || (delivery.is_some() && self.unconfirmed.is_full()))
+        {
+            HttpResponse::error(BACKLOGGED).send(handler, socket, id, pending.tag, false);
             return;
         }
         let mark = response.send(handler, socket, id, pending.tag, delivery.is_some());

@@ -122,6 +122,7 @@ async fn read(driver: Rc<SessionDriver>, credentials: Credentials) {
         ReadEnd::Failed(reason) => session.close(messaging, reason),
     });
     Box::pin(reader.finish(&driver.socket)).await;
+    Box::pin(driver.finish_writes()).await;
     finish_task(&driver);
 }
 
@@ -195,7 +196,8 @@ async fn execute_data(driver: &SessionDriver, message: Message) -> Result<(), Cl
         }
         if request::is_next(rest) && driver.session.borrow().admission().is_some() {
             match driver.execute_requests(&mut rest)? {
-                RequestPause::EndOfStep => {}
+                // Answers to pings are behind the rest of a long message.
+                RequestPause::EndOfStep => driver.socket.excuse_silence(),
                 RequestPause::Backpressure => Box::pin(wait_for_shard(driver)).await,
                 RequestPause::Expensive(request) => {
                     Box::pin(driver.start_expensive(*request, &message.payload)).await;

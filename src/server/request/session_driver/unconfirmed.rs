@@ -2,15 +2,15 @@
 //!
 //! A cancellation can cross its response. Over HTTP the messages are then lost to the group until
 //! their lease ends, or for good with `autoAck`. Here they go back to their queue.
-//!
-//! A response that has been written may be forgotten at any time, and then counts as delivered.
 
 use hashlink::LinkedHashMap;
 
 use crate::request::respond::UnsentDelivery;
 use queen_messaging::UnsentCall;
 use queen_net::websocket::WebSocket;
-use queen_types::limits::{SESSION_UNSENT_BYTES_MAX, UNBUDGETED_BYTES};
+use queen_types::limits::{
+    PIPELINE_RESPONSE_BYTES_MAX, SESSION_UNSENT_BYTES_MAX, UNBUDGETED_BYTES,
+};
 use queen_types::{BufferBudget, BufferCharge};
 
 /// How long a written response is kept, in ticks of one second. A client that reads nothing for
@@ -56,8 +56,6 @@ impl Unconfirmed {
         mark: u64,
     ) {
         let response = Response { delivery, bytes: ENTRY_BYTES + bytes, mark, tick: self.ticks };
-        // The new one does not count yet, so that a response of any size can be cancelled.
-        self.forget_while(socket, |it, _| it.lacks_memory());
         self.bytes += response.bytes;
         self.responses.insert(id, response);
         self.update_charge(socket);
@@ -80,9 +78,7 @@ impl Unconfirmed {
         let (ticks, written_mark) = (self.ticks, socket.written_mark());
         let unwritten = self.responses.values_mut().rev().take_while(|it| it.mark > written_mark);
         unwritten.for_each(|response| response.tick = ticks);
-        self.forget_while(socket, |it, oldest| {
-            oldest.tick + KEPT_TICKS < ticks || it.lacks_memory()
-        });
+        self.forget_before(socket, ticks.saturating_sub(KEPT_TICKS));
         self.update_charge(socket);
         if self.responses.is_empty() {
             self.responses.shrink_to_fit();
@@ -91,21 +87,24 @@ impl Unconfirmed {
 
     /// Removes all responses, and returns the messages of those that were not written, oldest first.
     pub(super) fn take_unwritten(&mut self, socket: &Socket) -> Vec<UnsentDelivery> {
-        self.forget_while(socket, |_, _| true);
+        self.forget_before(socket, u64::MAX);
         (self.bytes, self.charge) = (0, BufferCharge::NONE);
         self.responses.drain().map(|(_, response)| response.delivery).collect()
     }
 
-    fn lacks_memory(&self) -> bool {
-        self.bytes > SESSION_UNSENT_BYTES_MAX
-            || (self.charge.bytes() > 0 && !self.budget.has_spare_room())
+    /// Whether the session may pop no more until it has sent receipts. Forgetting responses instead
+    /// would lose the messages of those that it cancels.
+    #[inline]
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes > PIPELINE_RESPONSE_BYTES_MAX
+            && (self.bytes > SESSION_UNSENT_BYTES_MAX || !self.budget.has_spare_room())
     }
 
-    /// Forgets the oldest response while it has been written and `should_forget` says so.
-    fn forget_while(&mut self, socket: &Socket, should_forget: impl Fn(&Self, &Response) -> bool) {
+    /// Forgets the responses that were written before `tick`, which then count as delivered.
+    fn forget_before(&mut self, socket: &Socket, tick: u64) {
         while let Some((&id, oldest)) = self.responses.front()
             && oldest.mark <= socket.written_mark()
-            && should_forget(self, oldest)
+            && oldest.tick < tick
         {
             self.remove(socket, id);
         }

@@ -81,6 +81,41 @@ fn cancelled_durable_pop_of_one_message_spends_no_delivery() {
 }
 
 #[test]
+fn every_durable_pop_of_a_closed_session_is_cancelled() {
+    let database = Database::create();
+    let broker = broker_on(&database).start();
+    wait_until_connected(&broker);
+    let target = "/api/v1/pop/queue/jobs?autoAck=true";
+    let mut session = broker.session();
+    for _ in 0..40 {
+        session.call_all(vec![Frame::get(&format!("{target}&{UNTIL_WOKEN}")); 500]);
+        // Its response shows that the engine has taken them.
+        session.fetch(Frame::get("/api/v1/kv/a/b"));
+    }
+    eventually("pops wait", || broker.budget_fill("durable_long_polls") > 0.0);
+    session.close();
+    eventually("no pop waits", || broker.budget_fill("durable_long_polls") == 0.0);
+}
+
+#[test]
+fn forwarded_write_outlasts_its_cancellation_and_its_session() {
+    let Cluster { brokers: [leader, follower], .. } = &Cluster::start();
+    let put = |id: u32| {
+        let body = json!({"value": id, "ttlSeconds": 600}).to_string();
+        Frame { id, ..Frame::request("PUT", &format!("/api/v1/kv/last/{id}")).with_bytes(body) }
+    };
+    let frames = [put(1), Frame::cancel_request(1), put(2)].map(|frame| frame.encode()).concat();
+    let mut session = follower.session();
+    session.send_raw(&[raw_frame(BINARY, frames), raw_frame(0x88, "")].concat());
+    for id in [1, 2] {
+        let path = format!("/api/v1/kv/last/{id}");
+        eventually("the key is written", || leader.client().get(&path).json()["value"] == id);
+    }
+    drop(session);
+    eventually("the session has ended", || follower.sample("queen_sessions") == 0.0);
+}
+
+#[test]
 fn cancelled_pop_after_a_push_keeps_the_push() {
     each_setup(|broker| {
         let [to, inbox] = ["to", "inbox"].map(|name| broker.queue(name));

@@ -27,15 +27,15 @@ fn waiting_pops_of_a_client_that_does_not_read_return_their_messages() {
     let broker = BrokerBuilder::any().set("QUEEN_RESPONSE_BUFFER_BYTES", 1 << 30).start();
     let queue = broker.queue("unread");
     let mut session = slow_reader(&broker);
-    let ids = session.call_all(vec![pop(&queue, &format!("autoAck=true&{UNTIL_WOKEN}")); 80]);
-    eventually("the pops wait", || queue.waiting() == 80);
+    let ids = session.call_all(vec![pop(&queue, &format!("autoAck=true&{UNTIL_WOKEN}")); 75]);
+    eventually("the pops wait", || queue.waiting() == 75);
     let body = push_body(&queue, "x".repeat(MIB)).to_string();
-    (0..80).for_each(|_| _ = queue.post_raw(PUSH, body.as_bytes()).expect(201));
+    (0..75).for_each(|_| _ = queue.post_raw(PUSH, body.as_bytes()).expect(201));
     eventually("no pop waits", || queue.waiting() == 0);
     let statuses = Vec::from_iter(ids.into_iter().map(|id| session.response(id).status));
     let delivered = statuses.iter().filter(|&&status| status == 200).count() as u64;
-    assert!((64..80).contains(&delivered), "{statuses:?}");
-    eventually("the others are back", || queue.held().0 == 80 - delivered);
+    assert!((60..75).contains(&delivered), "{statuses:?}");
+    eventually("the others are back", || queue.held().0 == 75 - delivered);
 }
 
 #[test]
@@ -74,13 +74,21 @@ fn response_is_kept_until_its_receipt_or_for_some_seconds() {
 }
 
 #[test]
-fn responses_without_receipts_leave_the_budget_to_others() {
+fn responses_without_receipts_are_limited_and_can_all_be_cancelled() {
     let broker = BrokerBuilder::any().set("QUEEN_RESPONSE_BUFFER_BYTES", 8 * MIB).start();
     let (mut session, queue) = (broker.session(), broker.queue("unconfirmed"));
-    for _ in 0..100 {
-        queue.push(&[json!("x".repeat(200_000))]);
-        let id = session.call(pop(&queue, "autoAck=true"));
-        assert_eq!(Message::all(&session.response(id)).len(), 1);
-    }
+    queue.push(&vec![json!("x".repeat(200_000)); 40]);
+    let mut taken = Vec::new();
+    let refusal = loop {
+        let frame = session.request(pop(&queue, "autoAck=true"));
+        if frame.flags & NEEDS_RECEIPT == 0 {
+            break frame.into_response();
+        }
+        taken.push(frame.id);
+    };
+    refusal.assert_error(429, "overloaded");
     assert!(response_bytes(&broker) < (5 * MIB) as f64);
+    session.send_data(taken.into_iter().map(Frame::cancel_request));
+    eventually("all messages are back", || queue.held().0 == 40);
+    assert_eq!(Message::all(&session.fetch(pop(&queue, ""))).len(), 1);
 }

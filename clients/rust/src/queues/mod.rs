@@ -15,8 +15,8 @@ use serde_json::value::RawValue;
 
 pub use self::options::{AckOptions, AckStatus, PopOptions, PushOptions, WorkOptions};
 pub(crate) use self::requests::Requests;
-use self::route::{Ack, Pushed, RouteRequest};
-use self::worker::{QueueWorker, Running};
+use self::route::{Ack, Pushed, RouteRequest, raw_messages};
+use self::worker::{QueueWorker, jobs_of};
 use crate::service::Services;
 use crate::{Client, Error, HandlerError, Service, json};
 
@@ -130,7 +130,7 @@ impl EphemeralQueues {
     /// without spending an attempt, also with `auto_ack`, so it is safe in `tokio::select!`. That
     /// holds for about 10 s after the broker has sent them.
     pub async fn pop(&self, queue: &str, options: PopOptions) -> Result<Vec<QueueMessage>, Error> {
-        self.requests.send(RouteRequest::pop(queue, &options)).await?.into_messages()
+        self.requests.send(RouteRequest::pop(queue, &options)).await?.take(raw_messages)
     }
 
     /// Completes popped messages, or returns them to the queue. Returns an outcome for each.
@@ -169,20 +169,14 @@ impl EphemeralQueues {
         options: impl Into<WorkOptions>,
     ) -> Result<Service, Error>
     where
-        T: DeserializeOwned + Send,
+        T: DeserializeOwned + Send + 'static,
         E: Into<HandlerError>,
         F: Future<Output = Result<(), E>> + Send,
     {
         let handler = Arc::new(handler);
-        let start = move |message: QueueMessage| -> Running {
-            let handler = Arc::clone(&handler);
-            Box::pin(async move {
-                let message = message.into_decoded().map_err(HandlerError::invalid_payload)?;
-                handler(message).await.map_err(Into::into)
-            })
-        };
+        let decode = move |body: &str| jobs_of(body, &handler);
         let requests = Arc::clone(&self.requests);
-        let worker = QueueWorker::new(requests, queue, Box::new(start), options.into())?;
+        let worker = QueueWorker::new(requests, queue, Box::new(decode), options.into())?;
         worker.start(&self.services).await
     }
 }

@@ -163,6 +163,16 @@ pub(super) fn error_of(response: &Frame) -> Option<Error> {
     })
 }
 
+/// The body of a pop's response.
+#[derive(Deserialize)]
+pub(super) struct Popped<T> {
+    pub(super) messages: Vec<QueueMessage<T>>,
+}
+
+pub(super) fn raw_messages(body: &str) -> Result<Vec<QueueMessage>, Error> {
+    serde_json::from_str(body).map(|Popped { messages }| messages).map_err(Error::invalid)
+}
+
 /// A successful response. Unless the application takes its messages, they return to the queue.
 pub(super) struct RouteResponse {
     id: u32,
@@ -177,13 +187,12 @@ impl RouteResponse {
         RouteResponse { id: header.id, body: content.payload, unconfirmed }
     }
 
-    pub(super) fn into_messages(mut self) -> Result<Vec<QueueMessage>, Error> {
-        #[derive(Deserialize)]
-        struct Body {
-            messages: Vec<QueueMessage>,
-        }
-
-        let Body { messages } = self.decode()?;
+    /// Decodes the body of a pop, and confirms that the application has its messages.
+    pub(super) fn take<T>(
+        mut self,
+        decode: impl FnOnce(&str) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let messages = decode(str::from_utf8(&self.body).map_err(Error::invalid)?)?;
         match self.unconfirmed.take() {
             Some(session) if self.body.len() > LAZY_RECEIPT_BYTES_MAX => {
                 session.0.send(Outgoing::empty(RECEIPT, self.id));
@@ -204,13 +213,8 @@ impl RouteResponse {
             outcome: AckOutcome,
         }
 
-        let Body { results } = self.decode()?;
+        let Body { results } = serde_json::from_slice(&self.body).map_err(Error::invalid)?;
         Ok(results.into_iter().map(|result| result.outcome).collect())
-    }
-
-    fn decode<'a, T: Deserialize<'a>>(&'a self) -> Result<T, Error> {
-        let text = str::from_utf8(&self.body).map_err(Error::invalid)?;
-        serde_json::from_str(text).map_err(Error::invalid)
     }
 }
 

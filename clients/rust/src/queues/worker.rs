@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
+use std::panic::catch_unwind;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -13,18 +14,19 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use foldhash::HashMap;
+use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::options::TIMEOUT;
-use super::route::{Ack, RouteRequest};
+use super::route::{Ack, Popped, RouteRequest, raw_messages};
 use super::{AckOutcome, AckStatus, PopOptions, QueueMessage, Requests, WorkOptions};
 use crate::connector::Backoff;
 use crate::parent::Parent;
 use crate::service::Services;
 use crate::worker::{FLUSH_TIMEOUT, INLINE_POLL_MAX};
-use crate::{Error, HandlerError, Service};
+use crate::{Error, HandlerError, Service, json};
 
 const POLL_TIME: Duration = Duration::from_secs(5);
 /// After more failed jobs in a row, pops are delayed, so that a broken worker leaves the jobs to others.
@@ -36,15 +38,60 @@ const COMPLETED_IDS_MIN: usize = 1000;
 
 type Handled = Result<(), HandlerError>;
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
-pub(super) type Running = BoxFuture<Handled>;
-/// It only creates the future, and runs no code of the application.
-type Handler = Box<dyn Fn(QueueMessage) -> Running + Send + Sync>;
+type Running = BoxFuture<Handled>;
+/// [`jobs_of`] with the application's handler.
+type Decode = Box<dyn Fn(&str) -> Result<Vec<Job>, Error> + Send + Sync>;
+
+/// A delivery of a message.
+pub(super) struct Job {
+    id: String,
+    attempts: u32,
+    /// Calls the handler when it is first polled.
+    running: Running,
+}
+
+/// Returns a job for each message in the body of a pop's response.
+pub(super) fn jobs_of<T, E, F>(
+    body: &str,
+    handler: &Arc<impl Fn(QueueMessage<T>) -> F + Send + Sync + 'static>,
+) -> Result<Vec<Job>, Error>
+where
+    T: DeserializeOwned + Send + 'static,
+    E: Into<HandlerError>,
+    F: Future<Output = Result<(), E>> + Send,
+{
+    // One pass over the body is faster, but cannot tell which payloads are invalid.
+    if let Ok(Ok(Popped { messages })) = catch_unwind(|| json::decode::<Popped<T>>(body)) {
+        return Ok(messages.into_iter().map(|message| Job::new(message, Ok, handler)).collect());
+    }
+    let job = |message| Job::new(message, QueueMessage::into_decoded, handler);
+    Ok(raw_messages(body)?.into_iter().map(job).collect())
+}
+
+impl Job {
+    fn new<P: Send + 'static, T: Send, E, F>(
+        message: QueueMessage<P>,
+        decode: impl FnOnce(QueueMessage<P>) -> Result<QueueMessage<T>, Error> + Send + 'static,
+        handler: &Arc<impl Fn(QueueMessage<T>) -> F + Send + Sync + 'static>,
+    ) -> Job
+    where
+        E: Into<HandlerError>,
+        F: Future<Output = Result<(), E>> + Send,
+    {
+        let (id, attempts, handler) = (message.id.clone(), message.attempts, Arc::clone(handler));
+        let running = Box::pin(async move {
+            let message = decode(message).map_err(HandlerError::invalid_payload)?;
+            handler(message).await.map_err(Into::into)
+        });
+        Job { id, attempts, running }
+    }
+}
 
 /// The part of a worker that its jobs and requests share.
 pub(super) struct QueueWorker {
     requests: Arc<Requests>,
     queue: String,
-    handler: Handler,
+    decode: Decode,
     options: WorkOptions,
     /// Whether the first poll of the latest job exceeded [`INLINE_POLL_MAX`].
     is_slow: AtomicBool,
@@ -71,7 +118,7 @@ impl QueueWorker {
     pub(super) fn new(
         requests: Arc<Requests>,
         queue: &str,
-        handler: Handler,
+        decode: Decode,
         options: WorkOptions,
     ) -> Result<Arc<QueueWorker>, Error> {
         if options.concurrency == 0 {
@@ -81,15 +128,7 @@ impl QueueWorker {
             return Err(Error::invalid("timeout must be positive"));
         }
         let (queue, (is_slow, is_closing, problem)) = (queue.to_owned(), Default::default());
-        Ok(Arc::new(QueueWorker {
-            requests,
-            queue,
-            handler,
-            options,
-            is_slow,
-            is_closing,
-            problem,
-        }))
+        Ok(Arc::new(QueueWorker { requests, queue, decode, options, is_slow, is_closing, problem }))
     }
 
     /// Unique among the workers that exist, which never move.
@@ -100,9 +139,9 @@ impl QueueWorker {
     pub(super) async fn start(self: Arc<Self>, services: &Services) -> Result<Service, Error> {
         let first_pop = || self.pop(self.options.concurrency, Duration::ZERO);
         let should_repeat = |error: &Error| is_temporary(error) && !is_unauthorized(error);
-        let messages = self.repeat(first_pop, should_repeat).await?;
+        let jobs = self.repeat(first_pop, should_repeat).await?;
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(Jobs::new(Arc::clone(&self)).run(messages, stopped));
+        let task = tokio::spawn(Jobs::new(Arc::clone(&self)).run(jobs, stopped));
         let id = self.id();
         let close = move |deadline| -> BoxFuture<()> {
             self.is_closing.store(true, Relaxed);
@@ -139,17 +178,13 @@ impl QueueWorker {
         }
     }
 
-    async fn pop(&self, batch: usize, wait: Duration) -> Result<Vec<QueueMessage>, Error> {
+    async fn pop(&self, batch: usize, wait: Duration) -> Result<Vec<Job>, Error> {
         let group = self.options.group.clone();
         let options = PopOptions { group, batch, wait, ..PopOptions::default() };
-        self.requests.send(RouteRequest::pop(&self.queue, &options)).await?.into_messages()
+        self.requests.send(RouteRequest::pop(&self.queue, &options)).await?.take(&self.decode)
     }
 
-    async fn next_messages(
-        self: Arc<Self>,
-        batch: usize,
-        at: Option<Instant>,
-    ) -> Vec<QueueMessage> {
+    async fn next_jobs(self: Arc<Self>, batch: usize, at: Option<Instant>) -> Vec<Job> {
         if let Some(at) = at {
             sleep_until(at).await;
         }
@@ -225,7 +260,7 @@ struct Jobs {
     completed_ids: VecDeque<String>,
     unsent_acks: Vec<Ack>,
     acking: Option<BoxFuture<()>>,
-    popping: Option<BoxFuture<Vec<QueueMessage>>>,
+    popping: Option<BoxFuture<Vec<Job>>>,
     /// Since the last job that succeeded.
     failures: usize,
     backoff: Backoff,
@@ -246,7 +281,7 @@ impl Jobs {
         }
     }
 
-    async fn run(mut self, first: Vec<QueueMessage>, mut stopped: oneshot::Receiver<Instant>) {
+    async fn run(mut self, first: Vec<Job>, mut stopped: oneshot::Receiver<Instant>) {
         self.start_all(first);
         let deadline = loop {
             self.start_acking();
@@ -270,7 +305,7 @@ impl Jobs {
         tokio::select! {
             biased;
             () = outcome_of(&mut self.acking) => {}
-            messages = outcome_of(&mut self.popping) => self.start_all(messages),
+            jobs = outcome_of(&mut self.popping) => self.start_all(jobs),
             Some(joined) = self.tasks.join_next() => self.end_tasks(joined.ok()),
         }
     }
@@ -288,26 +323,23 @@ impl Jobs {
         let batch = self.worker.options.concurrency.saturating_sub(used_slots);
         if self.popping.is_none() && batch > 0 {
             let at = (self.failures > FAILURES_WITHOUT_DELAY).then(|| self.backoff.next_attempt());
-            self.popping = Some(Box::pin(Arc::clone(&self.worker).next_messages(batch, at)));
+            self.popping = Some(Box::pin(Arc::clone(&self.worker).next_jobs(batch, at)));
         }
     }
 
-    fn start_all(&mut self, messages: Vec<QueueMessage>) {
-        for message in messages {
-            let (id, attempts) = (message.id.clone(), message.attempts);
-            if let Some(newest) = self.deliveries.get_mut(&id) {
-                *newest = attempts;
-            } else if attempts > 1 && self.completed_ids.contains(&id) {
-                self.unsent_acks.push(Ack::new(id, attempts, AckStatus::Completed));
+    fn start_all(&mut self, jobs: Vec<Job>) {
+        for job in jobs {
+            if let Some(newest) = self.deliveries.get_mut(&job.id) {
+                *newest = job.attempts;
+            } else if job.attempts > 1 && self.completed_ids.contains(&job.id) {
+                self.unsent_acks.push(Ack::new(job.id, job.attempts, AckStatus::Completed));
             } else {
-                self.start(id, message);
+                self.start(job);
             }
         }
     }
 
-    fn start(&mut self, id: String, message: QueueMessage) {
-        let attempts = message.attempts;
-        let mut running = (self.worker.handler)(message);
+    fn start(&mut self, Job { id, attempts, mut running }: Job) {
         // Many handlers finish without waiting, and need no task.
         let is_inline = !self.worker.is_slow.load(Relaxed);
         if is_inline && let Poll::Ready(handled) = self.worker.poll_first(&mut running) {

@@ -5,7 +5,10 @@ use std::future;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use queen_rpc::{EphemeralQueues, Error, HandlerError, QueueMessage, Service, WorkOptions};
+use queen_rpc::{
+    EphemeralQueues, Error, HandlerError, PushOptions, QueueMessage, Service, WorkOptions,
+};
+use serde_json::value::RawValue;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -203,4 +206,31 @@ async fn work_fails_for_an_invalid_name_or_concurrency() {
     let error = queues.work(&"x".repeat(600), handler, 1).await.err();
     assert_matches!(error, Some(Error::Rejected { status: 400, .. }));
     assert_matches!(queues.work("q", handler, 0).await.err(), Some(Error::Invalid(_)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn payload_that_cannot_be_decoded_fails_only_its_own_job() {
+    #[derive(serde::Deserialize)]
+    #[serde(from = "f64")]
+    struct Positive;
+    impl From<f64> for Positive {
+        fn from(number: f64) -> Positive {
+            assert!(number > 0.0, "a test of a panic");
+            Positive
+        }
+    }
+
+    let broker = broker();
+    let queues = queues_at(&broker.url());
+    // The first panics, and the second would be rounded.
+    for invalid in ["-1", "123456789012345678901234567891"] {
+        let queue = broker.queue("decode");
+        queue.configure(json!({"retryLimit": 1}));
+        let payloads = ["1", invalid, "2"].map(|json| RawValue::from_string(json.into()).unwrap());
+        queues.push_many(&queue.name, payloads, PushOptions::default()).await.unwrap();
+        let handler = |_: QueueMessage<Positive>| future::ready(Ok::<_, HandlerError>(()));
+        let _worker = queues.work(&queue.name, handler, 3).await.unwrap();
+        eventually("the jobs have ended", || queue.held().0 == 0);
+        assert_eq!(queue.drops("retry"), 1, "{invalid}");
+    }
 }

@@ -22,6 +22,9 @@ const UNIT_BYTES_MAX = 3;
 
 const viewOf = (bytes) => new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
 
+/** A long text is measured, because an estimate could take a buffer of its own, or one that is three times too large. */
+const sizeBound = (text) => (text.length > BATCH_BYTES ? platform.measureText(text) : UNIT_BYTES_MAX * text.length);
+
 /** Creating a `DataView` for each message would take longer than reading a few frames. */
 const readUint32 = (bytes, at) =>
   (bytes[at] | (bytes[at + 1] << 8) | (bytes[at + 2] << 16) | (bytes[at + 3] << 24)) >>> 0;
@@ -118,9 +121,9 @@ export class FrameWriter {
    */
   write(type, id, member, value, name, { flags, headers, payload }, options = null) {
     const isText = typeof payload === "string";
-    const textLength = name.length + headers.length + (isText ? payload.length : 0);
+    const payloadBytes = isText ? sizeBound(payload) : payload.length;
     const optionsBytes = options ? options.length : 0;
-    this.#reserve(HEADER_BYTES + optionsBytes + UNIT_BYTES_MAX * textLength + (isText ? 0 : payload.length));
+    this.#reserve(HEADER_BYTES + optionsBytes + UNIT_BYTES_MAX * (name.length + headers.length) + payloadBytes);
     const bytes = this.#bytes;
     const view = this.#view;
     const start = this.#end;

@@ -24,7 +24,10 @@ const HEADERS = { "user-agent": "queen-rpc", "accept-encoding": "identity" };
 /** Node.js abandons an address when it tries the next, so that delay must grow with the timeout. */
 const tcpOptions = (timeoutMs) => ({ autoSelectFamilyAttemptTimeout: timeoutMs >> 3 });
 
-const BINARY_MESSAGE = { fin: true, opcode: 2, mask: true, readOnly: true, rsv1: false };
+const COPIED_MESSAGE = { fin: true, opcode: 2, mask: true, readOnly: true, rsv1: false };
+const UNCOPIED_MESSAGE = { ...COPIED_MESSAGE, readOnly: false };
+// A copy of a longer message would not fit the pool of `Buffer`.
+const COPIED_BYTES_MAX = (Buffer.poolSize >>> 1) - 16;
 
 /** Adds what a browser hides: the progress of a large message, and why a handshake failed. */
 class Socket extends WebSocket {
@@ -55,10 +58,21 @@ class Socket extends WebSocket {
     this.on("message", (data, isBinary) => receive(isBinary ? data : data.toString()));
   }
 
-  /** The options that `WebSocket.send` builds cost more than framing. It queues nothing without compression. */
+  /**
+   * Can overwrite a binary message with its masked form.
+   * The options that `WebSocket.send` builds cost more than framing. It queues nothing without compression.
+   */
   send(message) {
-    if (typeof message === "string") super.send(message);
-    else for (const bytes of Sender.frame(message, BINARY_MESSAGE)) this.#stream.write(bytes);
+    if (typeof message === "string") return super.send(message);
+    const [first, second] = Sender.frame(
+      message,
+      message.length > COPIED_BYTES_MAX ? UNCOPIED_MESSAGE : COPIED_MESSAGE,
+    );
+    if (!second) return this.#stream.write(first);
+    this.#stream.cork();
+    this.#stream.write(first);
+    this.#stream.write(second);
+    this.#stream.uncork();
   }
 
   unref() {
@@ -185,6 +199,7 @@ Object.assign(platform, {
   openSocket: (url, options) => new Socket(url, options),
   randomBytes,
   allocate: Buffer.allocUnsafeSlow,
+  measureText: (text) => Buffer.byteLength(text),
   writeText: (buffer, start, text) => buffer.write(text, start),
   readText(buffer, start, end) {
     // This is faster than a `TextDecoder`, but replaces invalid sequences.

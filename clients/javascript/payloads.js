@@ -20,21 +20,32 @@ function converted(value) {
   return result;
 }
 
+const isSimple = (value) =>
+  typeof value === "string" ||
+  typeof value === "boolean" ||
+  value === null ||
+  (typeof value === "number" && Math.abs(value) <= Number.MAX_SAFE_INTEGER);
+
+/** Most values are simple, and a recursive call for each would take as long as `JSON.stringify`. */
 function checkSent(value) {
   if (typeof value === "object" || typeof value === "bigint") value = converted(value);
-  if (typeof value === "string" || typeof value === "boolean" || value === null) return;
-  if (typeof value === "number") {
+  if (Array.isArray(value)) {
+    for (let index = 0; index < value.length; index++) if (!isSimple(value[index])) checkSent(value[index]);
+  } else if (isRecord(value)) {
+    checkFields(value);
+  } else if (!isSimple(value)) {
+    if (typeof value !== "number")
+      throw new TypeError(`JSON would change a value of type ${typeName(value)}; convert it first`);
     const size = Math.abs(value);
-    if (size <= Number.MAX_SAFE_INTEGER || (size >= EXPONENT_MIN && size < Infinity)) return;
-    throw new TypeError(`JSON would change the number ${value}; send it as a string`);
-  } else if (Array.isArray(value)) {
-    for (const item of value) checkSent(item);
-  } else if (!isRecord(value)) {
-    throw new TypeError(`JSON would change a value of type ${typeName(value)}; convert it first`);
-  } else {
-    for (const key in value) {
-      if (value[key] !== undefined && hasOwn.call(value, key)) checkSent(value[key]);
-    }
+    if (!(size >= EXPONENT_MIN && size < Infinity))
+      throw new TypeError(`JSON would change the number ${value}; send it as a string`);
+  }
+}
+
+function checkFields(record) {
+  for (const key in record) {
+    const field = record[key];
+    if (!isSimple(field) && field !== undefined && hasOwn.call(record, key)) checkSent(field);
   }
 }
 
@@ -55,7 +66,11 @@ export function parseJson(text, check = (value) => value) {
   return hasLargeNumber(value) ? check(parseLongIntegers(text)) : value;
 }
 
+/** Most programs never receive one, and `checkReceived` then has nothing to find. */
+let hasReceivedLargeNumber = false;
+
 function parseLongIntegers(text) {
+  hasReceivedLargeNumber = true;
   let isInString = false;
   const replace = (token) => {
     if (token === '"') isInString = !isInString;
@@ -67,6 +82,7 @@ function parseLongIntegers(text) {
 
 /** Returns `value`, a part of the result of `parseJson`, if it is intact. */
 export function checkReceived(value = null) {
+  if (!hasReceivedLargeNumber) return value;
   if (Array.isArray(value)) for (const item of value) checkReceived(item);
   else if (typeof value === "object") for (const key in value) checkReceived(value[key]);
   if (value !== Infinity && value !== -Infinity) return value;

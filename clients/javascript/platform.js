@@ -30,6 +30,8 @@ export const platform = {
   randomBytes: (length) => crypto.getRandomValues(new Uint8Array(length)),
   /** The contents are unspecified. */
   allocate: (length) => new Uint8Array(length),
+  /** Returns at least the number of bytes in UTF-8. */
+  measureText: (text) => 3 * text.length,
   /** Returns the number of bytes written. */
   writeText: (bytes, start, text) => encoder.encodeInto(text, bytes.subarray(start)).written,
   /** Throws a `TypeError` for invalid UTF-8. */

@@ -115,6 +115,19 @@ const checks = {
     await assert.rejects(client.ephemeral.push("q", 1, LONG), { code: "unauthorized" });
   },
 
+  async textOfEverySizeClassArrivesIntact(client, queue) {
+    // The library copies or masks in place, and estimates or measures, by these sizes.
+    const texts = [10_000, 30_000, 70_000, 300_000].flatMap((length) =>
+      ["x", "\u20ac"].map((unit) => unit.repeat(length)),
+    );
+    await Promise.all(texts.map((text) => client.ephemeral.push(queue, text, LONG)));
+    for (const text of texts) await client.ephemeral.push(queue, text, LONG);
+    for (const text of [...texts, ...texts]) {
+      const [{ payload }] = await client.ephemeral.pop(queue, { ...LONG, autoAck: true });
+      assert.ok(payload === text, `${text.length} times ${text[0]}`);
+    }
+  },
+
   async abortedPopReturnsTheMessageThatIsOnItsWay(client, name) {
     for (const autoAck of [false, true]) {
       const [queue, controller] = [`${name}.${autoAck}`, new AbortController()];

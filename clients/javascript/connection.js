@@ -36,7 +36,7 @@ export class Connection {
   #connectDurationMs = 0;
   #owner;
 
-  /** Without `holdsProcess`, a session keeps Node.js running only while it has operations. */
+  /** Without `holdsProcess`, an open session does not keep Node.js running. */
   constructor(brokers, credentials, { holdsProcess }) {
     this.brokers = brokers;
     this.credentials = credentials;

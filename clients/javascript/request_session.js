@@ -160,7 +160,9 @@ export class SessionRequest extends Request {
 
   /** @param {number} now */
   isWanted(now) {
-    return this.index >= 0 && now < this.deadline;
+    // Requests that end together pass their slots to each other, before the last has learned of its end.
+    const isEnding = this.requests.isClosed || this.options.signal?.aborted;
+    return this.index >= 0 && now < this.deadline && !isEnding;
   }
 
   /**

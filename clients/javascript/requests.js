@@ -21,7 +21,7 @@ export class Requests {
   #finishing = new Set();
   /** @type {Map<Request, PromiseWithResolvers<void>>} The writes for which `close` waits. */
   #awaited = new Map();
-  #isClosed = false;
+  isClosed = false;
 
   /**
    * @param {import("./brokers.js").Brokers} brokers
@@ -73,7 +73,7 @@ export class Requests {
 
   /** @param {Request} request */
   add(request) {
-    if (this.#isClosed) throw closedError();
+    if (this.isClosed) throw closedError();
     this.#all.add(request);
   }
 
@@ -103,7 +103,7 @@ export class Requests {
     for (const request of writes) this.#awaited.set(request, Promise.withResolvers());
     const ended = [...this.#awaited.values()].map(({ promise }) => promise);
     await within(timeoutMs, Promise.all([...ended, ...this.#finishing]));
-    this.#isClosed = true;
+    this.isClosed = true;
     for (const request of [...this.#all.items]) request.abort(closedError());
     this.#awaited.clear();
     this.http.close();

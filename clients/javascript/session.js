@@ -106,8 +106,7 @@ export class Session {
         this.#isConnected = true;
         this.isDetached = detached;
         this.#dataFrames.maxMessageBytes = maxMessageBytes;
-        if (!owner.holdsProcess) this.#socket.unref?.();
-        this.#releaseProcessIfIdle();
+        if (!owner.holdsProcess) for (const handle of [this.#socket, this.#timer]) handle.unref?.();
       },
       async (error) => {
         const needsCause = isRefusalHidden && !this.hasTimedOut && !this.#isRetired;
@@ -133,7 +132,6 @@ export class Session {
     if (this.#isClosed) throw new QueenError("unavailable", `not connected to ${this.host}`);
     this.#flush();
     this.writeControl({ ...frame, id });
-    this.#timer.ref?.();
     return this.#resultOf(id);
   }
 
@@ -151,7 +149,6 @@ export class Session {
   /** Writes `call` with the next batch, unless it has ended by then. */
   submit(call) {
     this.#idleTicks = 0;
-    this.#timer.ref?.();
     if (this.#outbox.push(call) === BATCH_FRAMES) this.#flush();
     else this.#scheduleFlush();
   }
@@ -182,7 +179,6 @@ export class Session {
   forget(id) {
     this.#pending.delete(id);
     if (this.#isRetired) this.#scheduleFlush();
-    this.#releaseProcessIfIdle();
   }
 
   /** Throws a `QueenError` if the frame is too large, for which the broker would disconnect. */
@@ -232,13 +228,7 @@ export class Session {
     this.#isFlushScheduled = false;
     if (this.#outbox.length && this.isOpen && !this.#probe && !this.#bufferTimer) this.#scheduleFlush();
     if (this.#isRetired && !this.#isInUse() && this.isOpen) this.#socket.close(1000);
-    this.#releaseProcessIfIdle();
   };
-
-  /** The timer stands in for the socket, because its reference is cheaper to change. */
-  #releaseProcessIfIdle() {
-    if (!this.#owner.holdsProcess && !this.#pending.size && !this.#outbox.length) this.#timer.unref?.();
-  }
 
   #isInUse() {
     return this.#pending.size > 0 || this.#members.size > 0;

@@ -75,7 +75,10 @@ export class IndexedSet {
   }
 }
 
-/** A set of objects with a `deadline`. One timer for the earliest is cheaper than one for each. */
+/**
+ * A set of objects with a `deadline`. One timer for the earliest is cheaper than one for each.
+ * It keeps Node.js running unless the set is empty.
+ */
 export class Deadlines extends IndexedSet {
   #timer;
   #timerAt = Infinity;
@@ -89,12 +92,20 @@ export class Deadlines extends IndexedSet {
 
   add(item) {
     super.add(item);
-    this.#expireAt(item.deadline);
+    this.#expireAt(Math.min(item.deadline, Number.MAX_VALUE));
+    if (this.items.length === 1) this.#timer.ref?.();
+  }
+
+  delete(item) {
+    const wasPresent = super.delete(item);
+    // The timer stays, because the next item usually needs no earlier one.
+    if (wasPresent && !this.items.length) this.#timer.unref?.();
+    return wasPresent;
   }
 
   update(item, deadline) {
     item.deadline = deadline;
-    this.#expireAt(deadline);
+    if (item.index >= 0) this.#expireAt(deadline);
   }
 
   #expireAt(time) {
@@ -102,15 +113,13 @@ export class Deadlines extends IndexedSet {
     clearTimeout(this.#timer);
     this.#timerAt = time;
     this.#timer = setTimeout(() => this.#expire(), clampMs(time - performance.now()));
-    // The timer outlasts its item. The connection keeps Node.js running while there is work.
-    this.#timer.unref?.();
   }
 
   #expire() {
     const now = performance.now();
     this.#timerAt = Infinity;
     this.items.filter((item) => item.deadline <= now).forEach(this.#onExpired);
-    const earliest = this.items.reduce((time, item) => Math.min(time, item.deadline), Infinity);
-    this.#expireAt(Math.max(earliest, now + EXPIRY_INTERVAL_MS));
+    const earliest = this.items.reduce((time, item) => Math.min(time, item.deadline), Number.MAX_VALUE);
+    if (this.items.length) this.#expireAt(Math.max(earliest, now + EXPIRY_INTERVAL_MS));
   }
 }

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { execFileSync } from "node:child_process";
 import { subscribe, unsubscribe } from "node:diagnostics_channel";
-import { getEventListeners, once } from "node:events";
+import { getEventListeners, once, setMaxListeners } from "node:events";
 import { cpSync, createReadStream, readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { createSecureServer } from "node:http2";
@@ -18,6 +18,7 @@ import { Client, GapError, Job, QueenError, Transaction } from "../../../clients
 
 const [url, secureUrl, certificate, prefix] = process.argv.slice(2);
 const LONG = { timeoutMs: 600_000 };
+const REQUESTS_MAX = 128;
 
 async function until(condition) {
   while (!(await condition())) await sleep(5);
@@ -126,6 +127,25 @@ const checks = {
       const [{ payload }] = await client.ephemeral.pop(queue, { ...LONG, autoAck: true });
       assert.ok(payload === text, `${text.length} times ${text[0]}`);
     }
+  },
+
+  async messageStaysDeliveredIfItsProcessEndsBeforeTheReceipt(client, queue) {
+    await client.ephemeral.push(queue, 1, LONG);
+    const pop = `client.ephemeral.pop("${queue}", { autoAck: true, timeoutMs: 600_000 })`;
+    assert.equal(runBlocking(`console.log((await ${pop}).length);`), "1\n");
+    assert.deepEqual(await client.ephemeral.pop(queue, { ...LONG, waitMs: 100 }), []);
+  },
+
+  async pushesThatAreAbortedWhileTheyWaitAreNotSent(client, queue) {
+    await client.ephemeral.configure(queue, {}, LONG);
+    const controller = new AbortController();
+    setMaxListeners(0, controller.signal);
+    const pushes = range(1000).map((number) => client.ephemeral.push(queue, number, { signal: controller.signal }));
+    controller.abort();
+    await Promise.all(pushes.map((push) => assert.rejects(push, { name: "AbortError" })));
+    await client.ephemeral.push(queue, "last", LONG);
+    const { pending } = await client.ephemeral.depth(queue, LONG);
+    assert.ok(pending <= REQUESTS_MAX + 1, `${pending} were sent`);
   },
 
   async abortedPopReturnsTheMessageThatIsOnItsWay(client, name) {

@@ -5,7 +5,7 @@ import json
 import sys
 from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace
+from types import CoroutineType, NoneType, SimpleNamespace
 from typing import TypeVar, get_args, get_type_hints
 
 from ._protocol import JSON, ApplicationError, decode, decode_headers, log
@@ -13,6 +13,7 @@ from ._protocol import JSON, ApplicationError, decode, decode_headers, log
 Method = TypeVar("Method")
 
 PROBLEMS_MAX = 5
+PLAIN_TYPES = {NoneType, bool, int, float, str, bytes, list, dict}
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -139,6 +140,12 @@ class JobHandler:
             except ValueError as error:
                 raise ValueError(f"invalid payload: {describe_invalid(error)}") from None
         return self.function(job)
+
+
+def is_awaitable(result):
+    """`inspect.isawaitable` is slow for a value that is not."""
+    kind = type(result)
+    return kind is CoroutineType or (kind not in PLAIN_TYPES and inspect.isawaitable(result))
 
 
 def call_in_thread(function, *arguments):

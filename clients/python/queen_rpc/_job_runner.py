@@ -1,21 +1,19 @@
 """Runs the handlers of one worker, and cancels them. A *failure* is the fields of a negative ack."""
 
 import asyncio
-import concurrent.futures.thread
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
-from inspect import isawaitable, iscoroutinefunction
+from inspect import iscoroutinefunction
 from math import inf
 from time import monotonic
-from types import CoroutineType
 from typing import Any
 
-from ._handler import JobHandler, call_in_thread
+from ._handler import JobHandler, call_in_thread, is_awaitable
 from ._handler_tasks import HandlerTasks
-from ._job_threads import JobThreads
+from ._job_threads import JobThreads, ThreadCall, is_exiting
 from ._protocol import ApplicationError, PermanentError, QueenError, log
 from ._service import describe, ends_process
 from ._streams import GENERATOR_TYPES
@@ -79,7 +77,7 @@ class JobRunner:
         if self._is_abandoned:
             self._end(run, RETRY)
         elif self._threads:
-            self._start_in_thread(run, self._threads)
+            copy_context().run(self._start_in_thread, run, self._threads)
         else:
             self._unstarted.append(run)
             self._tasks.schedule()
@@ -132,38 +130,31 @@ class JobRunner:
         return run
 
     def _start_in_thread(self, run: Run, threads: JobThreads) -> None:
-        variables = copy_context()
-        variables.run(current_run.set, run)
-        try:
-            returned = threads.run(partial(variables.copy().run, call_in_thread, self._call_handler, run.job))
-        except RuntimeError as error:
-            # While the interpreter waits for the running handlers, every further job would fail.
-            # No public flag shows this, and the main thread still counts as alive.
-            if concurrent.futures.thread._shutdown:
-                run.job.cancelled = True
-                self._worker._on_main_thread_ended()
-            returned = self._loop.create_future()
-            returned.set_exception(error)
-        returned.add_done_callback(partial(self._on_returned, run), context=variables)
+        current_run.set(run)
+        call = threads.start(partial(call_in_thread, self._call_handler, run.job), partial(self._on_returned, run))
+        # While the interpreter waits for the running handlers, every further job would fail.
+        if is_exiting() and isinstance(call.error, RuntimeError):
+            run.job.cancelled = True
+            self._worker._on_main_thread_ended()
 
-    def _on_returned(self, run: Run, returned: "asyncio.Future[Any]") -> None:
+    def _on_returned(self, run: Run, returned: ThreadCall) -> None:
         """Only an error or an awaitable gets a task. For any other result, `_run` does not wait."""
         running = self._run(run, returned)
-        if returned.exception() or (returned.result() is not None and isawaitable(returned.result())):
+        if returned.error is not None or is_awaitable(returned.value):
             self._loop.create_task(running)
         else:
             with suppress(StopIteration):
                 running.send(None)
 
-    async def _run(self, run: Run, returned: Awaitable[Any] | None = None) -> None:
-        """`returned` is the finished future of a blocking handler."""
+    async def _run(self, run: Run, returned: ThreadCall | None = None) -> None:
+        """`returned` is the ended call of a blocking handler."""
         job, failure = run.job, None
         try:
             if returned:
-                result = await returned
+                result = returned.result()
             else:
                 result = None if run.failure else self._call_handler(job)
-            if type(result) is CoroutineType or (result is not None and isawaitable(result)):
+            if is_awaitable(result):
                 result = await result
             if type(result) in GENERATOR_TYPES:
                 raise TypeError("the handler of a job must not be a generator")

@@ -7,6 +7,7 @@ import threading
 from collections import deque
 from contextlib import suppress
 from contextvars import Context, copy_context
+from functools import partial
 from time import monotonic
 
 from ._connection import CLOSED
@@ -113,6 +114,40 @@ class CallSubmission(Submission):
                 call.caller.remove(call)
         finally:
             super().on_done(future)
+
+
+class RequestSubmission(Submission):
+    """Runs a coroutine that awaits only futures without a task, which would add two iterations of the loop."""
+
+    is_cancelled = False
+
+    def start(self):
+        if coroutine := self.take_work():
+            self.future = asyncio.Future()
+            self.variables.run(self.resume, coroutine)
+
+    def resume(self, coroutine):
+        try:
+            self.awaited = coroutine.throw(asyncio.CancelledError) if self.is_cancelled else coroutine.send(None)
+        except StopIteration as end:
+            self.future.set_result(end.value)
+        except asyncio.CancelledError:
+            self.future.cancel()
+        except BaseException as error:  # Under gevent, a signal handler can raise here.
+            self.future.set_exception(error)
+        else:
+            return self.awaited.add_done_callback(partial(self.on_awaited, coroutine))
+        self.on_done(self.future)
+
+    def on_awaited(self, coroutine, awaited):
+        if not awaited.cancelled():
+            awaited.exception()  # After a cancellation, the coroutine does not read it, and asyncio would log it.
+        self.resume(coroutine)
+
+    def cancel(self):
+        if self.future and not self.future.done():
+            self.is_cancelled = True  # The awaited future may be done already.
+            self.awaited.cancel()
 
 
 class Wakeup:

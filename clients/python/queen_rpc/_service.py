@@ -7,14 +7,13 @@ from collections import OrderedDict
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from inspect import isasyncgenfunction, isawaitable, iscoroutinefunction
+from inspect import isasyncgenfunction, iscoroutinefunction
 from sys import maxsize
 from time import monotonic
-from types import CoroutineType
 from uuid import uuid4
 
 from ._calls import current_request
-from ._handler import Handler, call_in_thread
+from ._handler import Handler, call_in_thread, is_awaitable
 from ._handler_tasks import HandlerTasks
 from ._job_threads import JobThreads
 from ._members import CLOSE_TIMEOUT_S, SessionConsumer, SessionMember
@@ -191,6 +190,7 @@ class Service(SessionConsumer):
             self._schedule_start()
 
     def _schedule_start(self):
+        """Starts nothing at once, because the same read may have the cancellation of a request."""
         if not self._threads:
             self._tasks.schedule()
         elif not self._is_thread_start_scheduled:
@@ -200,18 +200,13 @@ class Service(SessionConsumer):
     def _start_in_threads(self):
         self._is_thread_start_scheduled = False
         while request := self._take_request(None):
-            try:
-                returned = self._threads.run(partial(copy_context().run, call_in_thread, self._call_handler, request))
-            except RuntimeError as error:
-                returned = self._connection.loop.create_future()
-                returned.set_exception(error)
-            returned.add_done_callback(partial(self._on_returned, request))
+            call_handler = partial(call_in_thread, self._call_handler, request)
+            self._threads.start(call_handler, partial(self._on_returned, request))
 
     def _on_returned(self, request, returned):
         """Only an awaitable or a generator gets a task. For any other result, `_respond` does not wait."""
         responding = self._respond(request, returned)
-        result = None if returned.exception() else returned.result()
-        if type(result) in GENERATOR_TYPES or isawaitable(result):
+        if type(returned.value) in GENERATOR_TYPES or is_awaitable(returned.value):
             request._task = self._connection.loop.create_task(responding)
         else:
             with suppress(StopIteration):
@@ -229,11 +224,11 @@ class Service(SessionConsumer):
             return request
 
     async def _respond(self, request, returned=None):
-        """`returned` is the finished future of a blocking handler."""
+        """`returned` is the ThreadCall of a blocking handler."""
         try:
             try:
                 result = returned.result() if returned else self._call_handler(request)
-                if type(result) is CoroutineType or isawaitable(result):
+                if is_awaitable(result):
                     result = await result
                 if type(result) in GENERATOR_TYPES:
                     await request._worker.stream(request, result, self._threads)

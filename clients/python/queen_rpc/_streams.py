@@ -3,7 +3,6 @@
 import asyncio
 import concurrent.futures
 from contextlib import aclosing, closing
-from contextvars import copy_context
 from functools import partial
 from types import AsyncGeneratorType, GeneratorType
 
@@ -138,7 +137,7 @@ class PartSender:
                         break
         elif threads:
             loop = asyncio.get_running_loop()
-            await threads.run(partial(copy_context().run, call_in_thread, self.run_in_thread, generator, loop))
+            await threads.run(partial(call_in_thread, self.run_in_thread, generator, loop))
         else:
             with closing(raise_returned_error(generator)) as parts:
                 for part in parts:

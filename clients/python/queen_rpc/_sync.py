@@ -22,7 +22,7 @@ from ._handler import requires_concurrency
 from ._inbox import RETURNED_GAP, Inbox
 from ._kv import PAGE_SIZE, Entry, KeyValueStore
 from ._locks import LOCK_TTL_S, Lock
-from ._loop_thread import FORKED, CallSubmission, LoopThread
+from ._loop_thread import FORKED, CallSubmission, LoopThread, RequestSubmission
 from ._members import CLOSE_TIMEOUT_S
 from ._presence import MemberEvent
 from ._protocol import GapError, QueenError, log
@@ -60,7 +60,8 @@ def blocking(
     @wraps(method)
     def call(self, *arguments, **options):
         timeout = options.get("timeout", method.__kwdefaults__["timeout"]) + options.get("wait", 0)
-        return self._loop.run(method(self._client, *arguments, **options), timeout, stalled_code="outcome_unknown")
+        submission = RequestSubmission(method(self._client, *arguments, **options))
+        return self._loop.run_submission(submission, timeout, stalled_code="outcome_unknown")
 
     return call
 
@@ -124,7 +125,6 @@ class SyncClient:
     schedule = blocking(DurableQueues.schedule)
     cancel_timer = blocking(DurableQueues.cancel_timer)
     commit = blocking(DurableQueues.commit)
-    _http = blocking(DurableQueues.http)
     work = blocking_work(DurableQueues.work)
 
     def push_many(self, queue: str, messages: Iterable[Object], *, timeout: float = REQUEST_TIMEOUT_S) -> list[Object]:
@@ -142,7 +142,8 @@ class SyncClient:
     ) -> Any:
         """See `Client.http`."""
         import_module("._pool", __package__)  # The first import would stall the client's thread.
-        return self._http(method, path, body, query=query, timeout=timeout)
+        sending = self._client.http(method, path, body, query=query, timeout=timeout)
+        return self._loop.run(sending, timeout, stalled_code="outcome_unknown")
 
     def set_token(self, token: str) -> None:
         """See `Client.set_token`."""

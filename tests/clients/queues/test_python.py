@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -319,3 +320,21 @@ def test_jobs_that_share_a_task_have_their_own_variables_and_timeouts(broker, na
 
     asyncio.run(main())
     assert (seen, sorted(cancelled)) == (dict.fromkeys(range(12), "worker"), [3, 7, 11])
+
+
+def test_interrupted_blocking_pop_delivers_nothing(request, proxy, name):
+    def interrupt():
+        wait_until(lambda: proxy.has_held_response)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+    previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    request.addfinalizer(lambda: signal.signal(signal.SIGUSR1, previous))
+    with SyncClient(proxy.url) as client:
+        client.ephemeral.push(name, "crossing", timeout=LONG)
+        proxy.held_response = b"crossing"
+        threading.Thread(target=interrupt).start()
+        with pytest.raises(KeyboardInterrupt):
+            client.ephemeral.pop(name, auto_ack=True, timeout=LONG)
+        wait_until(lambda: proxy.cancellations)
+        proxy.held_response = b""
+        assert [message["attempts"] for message in client.ephemeral.pop(name, wait=LONG)] == [1]

@@ -23,7 +23,7 @@ LIBRARIES = [
     Library("asyncio", "Python", "Python ephemeral"),
     Library("`SyncClient`", "Python", "Python ephemeral threads"),
     # The JIT compiler needs a longer warm-up.
-    Library("Node.js", "JavaScript", "JavaScript ephemeral", warmup_s=0.6),
+    Library("Node.js", "JavaScript", "JavaScript ephemeral", warmup_s=1),
     Library("Rust", "Rust", "Rust"),
 ]
 BASIC_LOADS = {
@@ -71,7 +71,8 @@ class LibraryRounds:
                 server, client = stack.enter_context(system.start()), system.clients[self.library.client]
                 contestants[label] = stack.enter_context(start_contestant(loads[label], server, client))
             for contestant in contestants.values():
-                contestant.warm_up(min(self.library.warmup_s, rounds * duration_s))
+                # A tiny run needs no long warm-up.
+                contestant.warm_up(min(self.library.warmup_s, 2 * rounds * duration_s))
             results = []
             for _ in range(rounds):
                 results.append(run_round(contestants, duration_s))

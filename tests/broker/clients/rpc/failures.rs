@@ -170,7 +170,7 @@ fn token_is_renewed_without_ending_the_session() {
 fn token_is_sent_and_can_be_replaced() {
     let broker = broker_with_authentication();
     each_language(|language| {
-        let options = json!({"urls": [broker.url()], "token": token("read-only")});
+        let options = json!({"urls": [broker.url()], "token": token("guest")});
         let (mut client, queue) = (Driver::new(language, options), broker.queue("echo"));
         assert_eq!(client.call(request(&queue, 1)), "forbidden");
         client.run("token", "", "invalid");

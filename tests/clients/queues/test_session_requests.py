@@ -138,9 +138,8 @@ def test_drain_fails_no_push_and_a_waiting_pop_continues(connect, broker, name):
         pop = client.ephemeral.pop.begin(name, wait=LONG)
         wait_until(lambda: depth(stopping, name)["waiting"])
         stopping.process.terminate()
-        while stopping.process.poll() is None:
-            assert not pop.done(), pop.result()
-            client.ephemeral.push(f"{name}-other", 1, timeout=LONG)
+        push = lambda: client.ephemeral.push(f"{name}-other", 1, timeout=LONG)["pushed"]
+        wait_until(lambda: push() and stopping.process.poll() is not None)
         client.ephemeral.push(name, "after", timeout=LONG)
         assert pop.result(LONG)[0]["payload"] == "after"
 

@@ -19,6 +19,7 @@ const OUTAGE_CODES = [...UNAVAILABLE_CODES, "outcome_unknown", "too_many_connect
  * @typedef {import("./request_limit.js").RequestLimit} RequestLimit
  * @typedef {object} Options
  * @property {unknown} [body]
+ * @property {string} [json] The body, if it is already encoded.
  * @property {Record<string, unknown>} [query]
  * @property {number} [timeoutMs] For all attempts.
  * @property {AbortSignal} [signal]
@@ -109,7 +110,7 @@ export class Request {
     this.options = options;
     this.method = method;
     this.path = query ? withQuery(path, query) : path;
-    this.payload = body === null ? "" : toJson(body);
+    this.payload = options.json ?? (body === null ? "" : toJson(body));
     this.waitMs = clampMs(options.waitMs);
     // A long poll would keep others waiting.
     this.limit = this.waitMs ? null : limit;

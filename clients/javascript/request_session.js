@@ -4,10 +4,11 @@
 
 import { Connection } from "./connection.js";
 import { QueenError, copyError } from "./errors.js";
-import { CANCEL_REQUEST, EMPTY_BODY, JSON_FLAG, NEEDS_RECEIPT, RECEIPT, REQUEST, RESPONSE } from "./frames.js";
+import { CANCEL_REQUEST, EMPTY_BODY, NEEDS_RECEIPT, RECEIPT, REQUEST, RESPONSE } from "./frames.js";
 import { PushOrder } from "./push_order.js";
-import { Request, decodeResponse, isOutage } from "./request.js";
+import { Request, isOutage } from "./request.js";
 import { RequestLimit } from "./request_limit.js";
+import { ResponseCache } from "./response_cache.js";
 import { clampMs } from "./timers.js";
 
 // A burst would otherwise delay the requests of workers, and all of it would have an unknown outcome if the session ended.
@@ -23,11 +24,23 @@ const WEBSOCKET_REMEDY = "queues need WebSockets, so any proxy before the broker
 /** @typedef {import("./session.js").Session} Session */
 
 let lastNumber = 0;
+let last = { method: "", target: "", line: "" };
+
+/**
+ * Most requests have the line of the previous one, and a new string would have to be flattened.
+ * @param {string} method
+ * @param {string} target
+ */
+function requestLine(method, target) {
+  if (target !== last.target || method !== last.method) last = { method, target, line: `${method} ${target}` };
+  return last.line;
+}
 
 /** Keeps the order of writes from one session to the next. */
 export class RequestConnection extends Connection {
   limit = new RequestLimit(REQUESTS_MAX);
   pushOrder = new PushOrder(this);
+  responses = new ResponseCache();
   /** @type {Set<unknown>} No request is sent until these writes of earlier sessions and renewals are answered. */
   #awaited = new Set();
   #openedAt = 0;
@@ -176,7 +189,7 @@ export class SessionRequest extends Request {
       this.requests.setDeadline(this, this.endsAt);
     }
     const body = { flags: 0, headers: "", payload: this.payload };
-    session.writeData(REQUEST, this.id, 0, 0, `${this.method} ${this.target()}`, body);
+    session.writeData(REQUEST, this.id, 0, 0, requestLine(this.method, this.target()), body);
     this.#sentAt = now;
     this.startAttemptTimer(now);
   }
@@ -187,7 +200,7 @@ export class SessionRequest extends Request {
     if (frame.type !== RESPONSE || !session) return;
     let body;
     try {
-      body = decodeResponse(frame.value, frame.payloadText(), Boolean(frame.flags & JSON_FLAG));
+      body = this.connection.responses.decode(frame);
     } catch (error) {
       if (error instanceof QueenError) return this.#onError(session, error);
       throw error;

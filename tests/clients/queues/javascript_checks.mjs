@@ -148,6 +148,14 @@ const checks = {
     assert.ok(pending <= REQUESTS_MAX + 1, `${pending} were sent`);
   },
 
+  async eachPushHasItsOwnResult(client, queue) {
+    for (const count of [1, 1, 1, 2, 2, 1]) {
+      const result = await client.ephemeral.pushMany(queue, range(count), LONG);
+      assert.equal(result.pushed, count);
+      result.pushed = "changed";
+    }
+  },
+
   async abortedPopReturnsTheMessageThatIsOnItsWay(client, name) {
     for (const autoAck of [false, true]) {
       const [queue, controller] = [`${name}.${autoAck}`, new AbortController()];
@@ -465,6 +473,10 @@ const checks = {
       client.work(queue, () => {}),
       client.work("..", () => {}, { concurrency: 1 }),
       client.ephemeral.delete(".."),
+      client.ephemeral.push(queue, Number.NaN),
+      client.ephemeral.push(queue, 1, { ttl: 1 }),
+      client.ephemeral.push(queue, 1, null),
+      client.ephemeral.pushMany(queue, 1),
       client.http("GET", "@other.example/"),
       client.http("GET", "/health", { query: {} }),
     ];

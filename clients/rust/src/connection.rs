@@ -212,6 +212,7 @@ impl Connection {
                 }
             }
             ("reconnect", _) => self.retire(),
+            ("drained", _) => self.shared.state().is_drained = true,
             _ => {}
         }
     }

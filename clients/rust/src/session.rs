@@ -99,6 +99,8 @@ pub(crate) struct State {
     waiting_lists: WaitingLists,
     pub(crate) is_retired: bool,
     pub(crate) is_closed: bool,
+    /// The broker has said that it did not execute the requests that have no response.
+    pub(crate) is_drained: bool,
     pub(crate) is_dropped: bool,
 }
 

@@ -33,6 +33,6 @@ impl<D> WebSocket<D> {
     pub fn tick_unframed(&self) -> Result<(), CloseReason> {
         self.silent_ticks.set(0);
         self.receiving_ticks.set(0);
-        self.tick()
+        self.tick(false)
     }
 }

@@ -58,6 +58,7 @@ pub(super) fn control_frames(encodings: &mut Encodings) {
     add("detached", &|out| control::connected(Some(1), now, 2, true, out));
     add("failure", &|out| control::failure(None, &failure, out));
     add("ended", &|out| control::ended(1, &failure, out));
+    add("drained", &|out| out.extend(control::DRAINED.bytes()));
     add("reconnect", &|out| out.extend(control::RECONNECT.bytes()));
 }
 

@@ -280,7 +280,7 @@ impl Pending {
         let is_lost = |sent: &Sent| sent.session.0.state().is_closed;
         for id in self.ids_where(|entry| entry.sent.as_ref().is_some_and(is_lost)) {
             let (entry, sent) = self.take(id).expect("the entry exists");
-            if sent.is_some_and(|sent| sent.withdraw()) {
+            if sent.is_some_and(|sent| sent.withdraw() || sent.session.0.state().is_drained) {
                 self.repeat(entry);
             } else {
                 self.finish(entry, Err(Error::OutcomeUnknown(reason.to_owned())));

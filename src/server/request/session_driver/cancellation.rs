@@ -13,7 +13,7 @@ use queen_types::RequestId;
 /// The requests that are cancelled or requeued without yielding.
 const STEP_REQUESTS: usize = 128;
 
-/// How long a closed session waits for its writes.
+/// How long a session that is ending waits for its writes.
 const LAST_WRITES_MS: u64 = 10_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -38,14 +38,24 @@ impl SessionDriver {
 
     /// Keeps a closed session, and so the charges of its writes, until those have ended.
     pub(super) async fn finish_writes(&self) {
+        self.wait_for_running_requests().await;
+        self.abandon_requests(true).await;
+    }
+
+    pub(super) fn has_running_requests(&self) -> bool {
+        self.with_requests(|it| it.pending.running() > 0) == Some(true)
+    }
+
+    /// Waits until only long polls are left, within a time limit.
+    pub(super) async fn wait_for_running_requests(&self) {
         let deadline = runtime::now().after_ms(LAST_WRITES_MS);
-        while self.with_requests(|it| it.pending.is_empty()) == Some(false)
+        while self.has_running_requests()
             && self.connections.is_listening()
             && runtime::now() < deadline
         {
+            self.socket.excuse_silence();
             runtime::sleep(POLL_INTERVAL).await;
         }
-        self.abandon_requests(true).await;
     }
 
     /// Requeues the messages of the responses that were not written. Nothing may be written afterwards.

@@ -29,10 +29,10 @@ use queen_auth::SessionToken;
 use queen_cluster::JoinState;
 use queen_http::{Head, ResponseStyle};
 use queen_messaging::api::subscribe::Subscription;
-use queen_messaging::session::{EndUsers, STOPPING, Session};
+use queen_messaging::session::{EndUsers, STOPPING, Session, TOKEN_INVALID};
 use queen_messaging::{Departure, Messaging, UnsentCall};
 use queen_net::Connections;
-use queen_net::websocket::{WebSocket, handshake};
+use queen_net::websocket::{CloseReason, WebSocket, handshake};
 use queen_runtime::{self as runtime, Notify, TurnQueue};
 use queen_types::{MonoTime, RequestError, RequestId, UserLimits, UserTotals};
 use sink::SocketSink;
@@ -90,6 +90,8 @@ struct SessionDriver {
     session: RefCell<Session<SocketSink>>,
     /// `None` before `connect`, and if the session needs no token.
     token: RefCell<Option<SessionToken>>,
+    /// The token is no longer valid. The session stays open only for the responses to its requests.
+    has_invalid_token: Cell<bool>,
     unfinished_turn: UnfinishedTurn,
     /// Notified when output has been written.
     written: Notify,
@@ -179,6 +181,7 @@ impl Sessions {
             events,
             session: RefCell::new(session),
             token: RefCell::default(),
+            has_invalid_token: Cell::new(false),
             unfinished_turn: UnfinishedTurn::default(),
             written: Notify::new(),
             running_tasks: Cell::new(0),
@@ -298,8 +301,10 @@ impl SessionDriver {
     }
 
     fn tick(&self) {
-        let ticked =
-            self.events.as_ref().map_or_else(|| self.socket.tick(), |events| events.tick());
+        let ticked = match &self.events {
+            None => self.socket.tick(self.has_only_requests()),
+            Some(events) => events.tick(),
+        };
         if let Err(reason) = ticked {
             return self
                 .input(|it, messaging, _| it.abandon(messaging, reason, Departure::Unresponsive));
@@ -331,7 +336,28 @@ impl SessionDriver {
             return;
         };
         if self.token.borrow_mut().take_if(|token| !authenticator.is_still_valid(token)).is_some() {
+            self.has_invalid_token.set(true);
+        }
+        if self.has_invalid_token.get()
+            && !(self.has_running_requests() && self.has_only_requests())
+        {
+            self.has_invalid_token.set(false);
             self.input(|session, messaging, _| session.on_token_invalid(messaging));
         }
+    }
+
+    /// Must precede each frame, in case [`Self::check_token`] has left the session open.
+    #[inline]
+    fn require_token(&self) -> Result<(), CloseReason> {
+        if self.has_invalid_token.get() { Err(TOKEN_INVALID) } else { Ok(()) }
+    }
+
+    /// Whether the session is used like an HTTP connection, so that no other client depends on it.
+    /// It then outlasts a blocked event loop, and answers its requests before it closes.
+    fn has_only_requests(&self) -> bool {
+        let core = self.handler().event_loop.core();
+        let messaging = core.messaging_ref();
+        self.with_requests(|_| ()).is_some()
+            && messaging.member_count(self.slot) + messaging.call_count(self.slot) == 0
     }
 }

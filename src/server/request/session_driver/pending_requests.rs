@@ -79,10 +79,16 @@ impl PendingRequests {
         self.by_id.contains_key(&id)
     }
 
+    /// The number of requests that do not wait for messages.
+    #[inline]
+    pub(super) fn running(&self) -> usize {
+        self.by_id.len() - self.waiting
+    }
+
     /// Whether the next request must wait for a response. It never waits for a long poll.
     #[inline]
     pub(super) fn is_full(&self) -> bool {
-        let running = self.by_id.len() - self.waiting;
+        let running = self.running();
         running >= SESSION_REQUESTS_MAX
             || (running > 0 && !self.budget.allows_deferrable(Some(self.tenant)))
     }

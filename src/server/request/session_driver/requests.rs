@@ -38,6 +38,8 @@ pub(super) struct Requests {
     pub(super) generation: u64,
     pub(super) pending: PendingRequests,
     pub(super) unconfirmed: Unconfirmed,
+    /// Output has been discarded, so an executed request may have no response.
+    pub(super) has_lost_output: bool,
 }
 
 /// A request that has been routed and authorized.
@@ -87,6 +89,7 @@ impl SessionDriver {
             generation: self.next_generation(),
             pending: PendingRequests::new(tenant, self.connections.connection_budget()),
             unconfirmed: Unconfirmed::new(budget),
+            has_lost_output: false,
         }));
         tenant
     }
@@ -278,6 +281,10 @@ impl SessionDriver {
         let is_shareable = message.is_owned && body.len() >= message.bytes.len() / 8 * 7;
         let prepared = handler.decode_routed_off_core(route, request, body, is_shareable).await;
         self.socket.excuse_silence();
+        if self.socket.is_closing() {
+            // The client may have been told that it was not executed.
+            return;
+        }
         let kind = match &prepared {
             Prepared::Leader(for_leader) if for_leader.may_wait() => Kind::LongPoll,
             _ if route.pops_next() => Kind::NextPop,

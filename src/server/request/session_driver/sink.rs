@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use super::event_writer::EventWriter;
 use super::requests::Requests;
 use queen_messaging::UnsentCall;
+use queen_messaging::api::session::control::DRAINED;
 use queen_messaging::api::session::data::Encoded;
 use queen_messaging::api::subscribe::Event;
 use queen_messaging::session::FrameSink;
@@ -46,6 +47,10 @@ impl FrameSink for SocketSink {
     }
 
     fn close(&mut self, reason: CloseReason) {
+        if self.requests.as_ref().is_some_and(|it| it.pending.running() == 0 && !it.has_lost_output)
+        {
+            self.socket.respond(|out| out.extend_from_slice(DRAINED.as_bytes()));
+        }
         match &self.events {
             None => self.socket.close(reason),
             Some(events) => events.close(reason),
@@ -53,6 +58,9 @@ impl FrameSink for SocketSink {
     }
 
     fn discard(&mut self) -> Vec<UnsentCall> {
+        if let Some(requests) = &mut self.requests {
+            requests.has_lost_output = true;
+        }
         // Events contain no calls, and the head of the response or half of an event could be lost.
         if self.events.is_some() { Vec::new() } else { self.socket.discard_output() }
     }

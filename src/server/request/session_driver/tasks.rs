@@ -111,6 +111,10 @@ async fn read(driver: Rc<SessionDriver>, credentials: Credentials) {
             Box::pin(wait_for_link(&driver)).await;
         }
     };
+    if matches!(end, ReadEnd::Failed(_)) && driver.has_only_requests() {
+        // The client still reads, and would not know their outcomes.
+        Box::pin(driver.wait_for_running_requests()).await;
+    }
     Box::pin(driver.cancel_requests()).await;
     // A worker would meanwhile get calls that it cannot answer.
     if driver.handler().event_loop.core().messaging_ref().workers_of(driver.slot).next().is_none() {
@@ -194,6 +198,7 @@ async fn execute_data(driver: &SessionDriver, message: Message) -> Result<(), Cl
         if driver.socket.is_closing() {
             return Ok(());
         }
+        driver.require_token()?;
         if request::is_next(rest) && driver.session.borrow().admission().is_some() {
             match driver.execute_requests(&mut rest)? {
                 // Answers to pings are behind the rest of a long message.
@@ -286,6 +291,7 @@ async fn execute_control(
         if driver.socket.is_closing() {
             break;
         }
+        driver.require_token()?;
         execute_frame(driver, credentials, frame);
         if number % STEP_FRAMES == 0 {
             runtime::yield_now().await;

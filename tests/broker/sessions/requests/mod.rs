@@ -2,8 +2,8 @@
 
 mod access;
 mod cancellation;
+mod closing;
 mod limits;
-mod stopping;
 
 use super::*;
 use crate::catalog::fixtures::{broker_on, wait_until_connected};

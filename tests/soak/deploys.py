@@ -16,7 +16,7 @@ import time
 
 from plain_http import Connection, HttpError
 from queen_rpc import Client, QueenError
-from queen_rpc._http import Http
+from queen_rpc._exchanges import RequestChannel
 
 # One for each of the three log groups.
 TENANTS = [f"00000000-0000-0000-0000-{number:012}" for number in [1, 2, 4]]
@@ -161,9 +161,9 @@ async def fetch_idly(tenant, index):
         record("lane", "idle fetch", None)
 
 
-async def watched_attempt(http, request, *arguments, attempt=Http.attempt):
+async def watched_attempt(channel, request, attempt=RequestChannel.attempt):
     start = time.monotonic()
-    response = await attempt(http, request, *arguments)
+    response = await attempt(channel, request)
     if "/pop/" in request.target and request.wait >= WAIT_MS / 1000:
         check_spin(("worker", request.target), start, not (response and response["messages"]))
     return response
@@ -195,7 +195,7 @@ async def work(tenant, index):
 
 
 async def main():
-    Http.attempt = watched_attempt
+    RequestChannel.attempt = watched_attempt
     asyncio.get_running_loop().add_reader(0, stopping.set)
     ledgers = list(map(Ledger, TENANTS))
     for tenant in TENANTS:

@@ -11,7 +11,7 @@ import sys
 import time
 
 from queen_rpc import Client, QueenError
-from queen_rpc._http import Http
+from queen_rpc._exchanges import RequestChannel
 
 # Enough for each log group to have some.
 TENANTS = [f"00000000-0000-0000-0000-{number:012}" for number in range(1, 7)]
@@ -33,10 +33,10 @@ def record(*event):
     os.write(1, f"\n{json.dumps([name, [event]])}\n".encode())
 
 
-def record_leases(http, messages, start):
+def record_leases(channel, messages, start):
     if ids := [message["transactionId"] for message in messages]:
         is_intact = [message["data"] for message in messages] == [{"id": id} for id in ids]
-        record("leased", TENANTS.index(http.settings.tenant), ids, is_intact, start)
+        record("leased", TENANTS.index(channel.settings.tenant), ids, is_intact, start)
 
 
 def record_acks(request, results):
@@ -46,19 +46,19 @@ def record_acks(request, results):
     record("acked", ids, time.monotonic())
 
 
-async def recorded_attempt(http, request, *arguments, attempt=Http.attempt):
+async def recorded_attempt(channel, request, attempt=RequestChannel.attempt):
     """Records the pops, acks and retried errors, which the library does not show to an application."""
     start = time.monotonic()
     try:
-        response = await attempt(http, request, *arguments)
+        response = await attempt(channel, request)
     except QueenError as error:
         record("retry", error.status, error.code)
         raise
     if request.target.startswith("/api/v1/pop/") and response:
-        record_leases(http, response["messages"], start)
+        record_leases(channel, response["messages"], start)
     elif request.target.startswith("/api/v1/ack/next/"):
         record_acks(request, response["results"])
-        record_leases(http, response["messages"], start)
+        record_leases(channel, response["messages"], start)
     elif request.target == "/api/v1/transaction" and response["success"]:
         [ack] = json.loads(request.body)["operations"]
         record("acked", [ack["transactionId"]], time.monotonic())
@@ -112,7 +112,7 @@ async def run_tenant(tenant):
 
 
 async def main():
-    Http.attempt = recorded_attempt
+    RequestChannel.attempt = recorded_attempt
     asyncio.get_running_loop().add_reader(0, stopping.set)
     await asyncio.gather(*map(run_tenant, range(len(TENANTS))))
 

@@ -408,6 +408,7 @@ export type ErrorCode =
   | "unsupported_media_type"
   | "unsupported_version"
   | "user_limit_exceeded"
+  | "websocket_required"
   | "worker_lost"
   | "wrong_encryption_key";
 

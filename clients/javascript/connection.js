@@ -44,6 +44,8 @@ export class Connection {
     this.#owner = {
       holdsProcess,
       onPing: () => credentials.renewIfDue(),
+      onDrained: (session) => this.onDrained(session),
+      onSilent: (session) => this.onSilent(session),
       onRetired: (session) => this.#onRetired(session),
       onClosed: (session, error) => this.#onClosed(session, error),
     };
@@ -57,6 +59,14 @@ export class Connection {
   /** Whether a session is needed even without a backlog. */
   get hasMembers() {
     return false;
+  }
+
+  /** The broker is closing the session, and has not executed the requests that are unanswered. */
+  onDrained(_session) {}
+
+  /** Called every second once nothing has arrived for too long. */
+  onSilent(session) {
+    session.abort("timed out");
   }
 
   submit(operation) {

@@ -19,6 +19,8 @@ const DEFERRED_RECEIPT_BYTES_MAX = 64 * 1024;
 const SESSION_TIME_MIN_MS = 5000;
 // A stopping broker ends its waiting pops within this time. Others are then cancelled.
 const POP_HANDOVER_MS = 500;
+// The write of such a request may have been executed even in a drained session.
+const WRITE_AND_POP_PATH = /^\/api\/v1\/(ephemeral\/)?(ack|push)\/next\b/;
 const WEBSOCKET_REMEDY = "queues need WebSockets, so any proxy before the broker must forward them";
 
 /** @typedef {import("./session.js").Session} Session */
@@ -35,6 +37,9 @@ function requestLine(method, target) {
   if (target !== last.target || method !== last.method) last = { method, target, line: `${method} ${target}` };
   return last.line;
 }
+
+/** Returns the unanswered requests, in the order in which they were sent. @param {Session} session */
+const requestsOf = (session) => session.operations().filter((operation) => operation instanceof SessionRequest);
 
 /** Keeps the order of writes from one session to the next. */
 export class RequestConnection extends Connection {
@@ -97,10 +102,45 @@ export class RequestConnection extends Connection {
   /** @param {Session} session */
   onRetired(session) {
     this.backlog = session.takeUnsent().concat(this.backlog);
-    const requests = session.operations().filter((operation) => operation instanceof SessionRequest);
+    // The next session starts with the current token, so it waits for no renewal.
+    for (const operation of this.#awaited) if (operation instanceof Promise) this.#awaited.delete(operation);
+    const requests = requestsOf(session);
     for (const request of requests) if (request.method !== "GET") this.#awaited.add(request);
-    const pops = requests.filter((request) => request.waitMs);
+    // After a change of the token, the next session may be refused.
+    const pops = session.hasFailed ? requests.filter((request) => request.waitMs) : [];
     if (pops.length) setTimeout(() => pops.map((pop) => pop.leave(session)), POP_HANDOVER_MS).unref?.();
+  }
+
+  /** The delays between sessions are the backoff of the requests that this resends. @param {Session} session */
+  onDrained(session) {
+    session.hasFailed = true;
+    session.retire();
+    const requests = requestsOf(session).filter((request) => !WRITE_AND_POP_PATH.test(request.path));
+    for (const request of requests) request.takeBack();
+    const blocked = new Set(requests.filter((request) => request.holdBack()));
+    this.backlog = requests.filter((request) => !blocked.has(request)).concat(this.backlog);
+    for (const push of blocked) push.limit?.leave(push);
+    for (const push of blocked) this.pushOrder.unblock(push);
+    for (const request of requests) this.#awaited.delete(request);
+    this.submitBacklog();
+    this.connectIfNeeded();
+  }
+
+  /**
+   * The broker may only be frozen, so its requests keep their time, and a pop is cancelled before the session ends.
+   * It may also be gone, so only pushes to the same queues wait for them.
+   * @param {Session} session
+   */
+  onSilent(session) {
+    const requests = requestsOf(session);
+    if (!requests.some((request) => request.deadline < Infinity)) return session.abort("timed out");
+    session.hasFailed = true;
+    session.retire();
+    for (const request of requests) if (request.options.orderKey !== undefined) this.pushOrder.block(request);
+    for (const request of requests) {
+      if (request.waitMs) request.leave(session);
+      this.onAnswered(request);
+    }
   }
 
   /** As over HTTP, no request that starts after a change of the token may run with the previous one. */
@@ -148,6 +188,8 @@ export class SessionRequest extends Request {
   }
 
   send() {
+    // The broker may be back, and the delay that earlier attempts have built up could exceed this timeout.
+    if (this.connection.lastError && !this.lastError && this.endsAt < Infinity) this.connection.backoff.shorten();
     this.connection.submit(this);
   }
 
@@ -206,7 +248,7 @@ export class SessionRequest extends Request {
       throw error;
     }
     if (frame.flags & NEEDS_RECEIPT) this.#confirm(session, body, frame.end - frame.payloadStart);
-    else if (this.waitMs && !session.acceptsWork) return this.#move();
+    else if (this.waitMs && !session.acceptsWork && performance.now() < this.#waitEndsAt) return this.#move();
     this.connection.onSuccess(session);
     this.#detach();
     this.complete(body);
@@ -235,6 +277,13 @@ export class SessionRequest extends Request {
     connection.onAnswered(this);
   }
 
+  /** Prepares a request that has had no effect for the next session. A pop waits there for the rest of its time. */
+  takeBack() {
+    this.#detach();
+    this.#isMoving = this.waitMs > 0;
+    this.requests.setDeadline(this, this.#isMoving ? this.#waitEndsAt : this.endsAt);
+  }
+
   /** Moves a pop that still waits on a retired session. @param {Session} session */
   leave(session) {
     if (session !== this.session) return;
@@ -258,12 +307,13 @@ export class SessionRequest extends Request {
     }
   }
 
-  /** Waits for the rest of the time on the next session. */
   #move() {
-    this.#detach();
-    this.#isMoving = true;
-    this.requests.setDeadline(this, Math.min(this.#sentAt + this.waitMs, this.endsAt));
-    this.send();
+    this.takeBack();
+    this.connection.submit(this);
+  }
+
+  get #waitEndsAt() {
+    return Math.min(this.#sentAt + this.waitMs, this.endsAt);
   }
 
   /**

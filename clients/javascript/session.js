@@ -76,7 +76,7 @@ export class Session {
   #probe = null;
   #idleTicks = 0;
 
-  /** `owner` has `holdsProcess`, `onPing`, `onRetired` and `onClosed`. */
+  /** `owner` has `holdsProcess`, `onPing`, `onDrained`, `onSilent`, `onRetired` and `onClosed`. */
   constructor({ url, proxy }, { token, tenant, name, tls }, timeoutMs, owner) {
     this.host = new URL(url).host;
     this.#owner = owner;
@@ -312,6 +312,8 @@ export class Session {
       case "ping":
         this.#owner.onPing();
         return this.writeControl({ op: "ping" });
+      case "drained":
+        return this.#owner.onDrained(this);
       case "reconnect":
         this.hasFailed = true;
         return this.retire();
@@ -328,7 +330,8 @@ export class Session {
     const { bytesRead } = this.#socket;
     if (bytesRead !== this.#bytesRead) this.#silentTicks = 0;
     this.#bytesRead = bytesRead;
-    if (++this.#silentTicks >= SILENCE_TICKS) return this.abort("timed out");
+    if (++this.#silentTicks >= SILENCE_TICKS) this.#owner.onSilent(this);
+    if (this.#isClosed) return;
     if (this.#isInUse()) this.#idleTicks = 0;
     else if (++this.#idleTicks === IDLE_TICKS) this.retire();
     this.#outbox = this.#outbox.filter((call) => call.isWanted(performance.now()));

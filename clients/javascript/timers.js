@@ -36,6 +36,8 @@ export const backoffMs = (failures, maxMs = BACKOFF_MAX_MS) =>
 export class Backoff {
   #delayMs = 0;
   #lastAt = -Infinity;
+  /** The timer of a `wait` that `shorten` can replace, and its callback. */
+  #waiting = null;
 
   nextMs() {
     const now = performance.now();
@@ -52,7 +54,19 @@ export class Backoff {
   wait() {
     const delayMs = this.nextMs();
     // Browsers slow down the timers of hidden pages, even those of zero length.
-    return new Promise((resolve) => (delayMs ? setTimeout(resolve, delayMs) : resolve()));
+    if (!delayMs) return Promise.resolve();
+    const { promise, resolve } = Promise.withResolvers();
+    this.#waiting = { timer: setTimeout(resolve, delayMs), resolve };
+    return promise.then(() => (this.#waiting = null));
+  }
+
+  /** Goes back to the shortest delay above zero, also for a `wait` in progress. */
+  shorten() {
+    this.#delayMs = 0;
+    if (!this.#waiting) return;
+    clearTimeout(this.#waiting.timer);
+    setTimeout(this.#waiting.resolve, clampMs(this.#lastAt + BACKOFF_MIN_MS - performance.now()));
+    this.#waiting = null;
   }
 }
 

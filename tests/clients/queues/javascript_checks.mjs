@@ -11,6 +11,8 @@ import { createSecureServer } from "node:http2";
 import { connect } from "node:net";
 import { dirname, join } from "node:path";
 import { pipeline } from "node:stream";
+import { mock } from "node:test";
+import { setTimeout as setRealTimeout } from "node:timers";
 import { setTimeout as sleep } from "node:timers/promises";
 import { WebSocketServer } from "ws";
 import { FrameWriter, JSON_FLAG, REQUEST, RESPONSE, readFrames } from "../../../clients/javascript/frames.js";
@@ -36,17 +38,25 @@ function runBlocking(code) {
   return execFileSync(process.execPath, ["--input-type=module", "--eval", script], { encoding: "utf8" });
 }
 
-/** Returns the URL of a broker whose response to each request is the status and body from `respond(body, socket)`. */
-async function scriptedBroker(respond) {
+/**
+ * Returns the URL of a broker whose response to each request is any status and body from `respond(body, socket)`.
+ * `resultOf(frame, socket)` returns further fields for the result of a control frame, or null for no result.
+ */
+async function scriptedBroker(respond, resultOf = () => ({})) {
   const server = createServer();
   new WebSocketServer({ server }).on("connection", (socket) =>
     socket.on("message", (data, isBinary) => {
-      if (!isBinary)
-        return socket.send(JSON.stringify([{ ...JSON.parse(data), op: "result", status: 200, maxMessageBytes: 1e6 }]));
+      if (!isBinary) {
+        const [frame, success] = [JSON.parse(data), { op: "result", status: 200, maxMessageBytes: 1e6 }];
+        const fields = resultOf(frame, socket);
+        return fields && socket.send(JSON.stringify([{ id: frame.id, ...success, ...fields }]));
+      }
       const writer = new FrameWriter(() => writer.send((bytes) => socket.send(bytes)));
       readFrames(data, (frame) => {
         if (frame.type !== REQUEST || socket.readyState !== socket.OPEN) return;
-        const [status, body] = respond(JSON.parse(frame.payloadText()), socket);
+        socket.lastId = frame.id;
+        const [status, body] = respond(JSON.parse(frame.payloadText() || "null"), socket) ?? [];
+        if (!status) return;
         writer.write(RESPONSE, frame.id, 0, status, "", {
           flags: JSON_FLAG,
           headers: "",
@@ -114,6 +124,85 @@ const checks = {
     assert.deepEqual(await client.ephemeral.push("q", 1, LONG), { pushed: 1 });
     sockets.add(null);
     await assert.rejects(client.ephemeral.push("q", 1, LONG), { code: "unauthorized" });
+  },
+
+  async requestsThatADrainedSessionHasNotExecutedAreResentInOrder() {
+    const [stored, drains] = [[], [200, 70, 70, 0]];
+    const target = await scriptedBroker(({ messages: [{ payload }] }, socket) => {
+      if (!socket.isDrained && payload === drains.at(-1)) {
+        drains.pop();
+        socket.isDrained = true;
+        // After the responses to the earlier requests of this message.
+        setImmediate(() => socket.send('[{"op":"drained"}]', () => socket.close(1013)));
+      }
+      if (!socket.isDrained) return [201, { pushed: stored.push(payload) }];
+    });
+    await using client = new Client(target);
+    await Promise.all(range(300).map((number) => client.ephemeral.push("q", number, LONG)));
+    assert.deepEqual([stored, drains], [range(300), []]);
+  },
+
+  async rejectedTokenLeavesAWaitingPopAlone() {
+    let pops = 0;
+    const target = await scriptedBroker(
+      () => void pops++,
+      ({ token }) => (token === "invalid" ? { status: 401, code: "unauthorized", error: "invalid token" } : {}),
+    );
+    await using client = new Client(target, { token: "valid" });
+    const pop = client.ephemeral.pop("q", { waitMs: 300_000 }).catch(({ code }) => code);
+    await until(() => pops);
+    client.setToken("invalid");
+    await assert.rejects(client.ephemeral.push("q", 1, LONG), { code: "unauthorized" });
+    // Longer than a pop stays on the session of a stopping broker.
+    await sleep(700);
+    await client.close();
+    assert.deepEqual([await pop, pops], ["closed", 1]);
+  },
+
+  async newRequestDoesNotWaitForTheBackoffOfEarlierOnes() {
+    let [isDown, attempts] = [true, 0];
+    const unavailable = { status: 503, code: "unavailable", error: "starting" };
+    const target = await scriptedBroker(
+      () => [201, { pushed: 1 }],
+      ({ op }) => (op === "connect" && isDown && ++attempts ? unavailable : {}),
+    );
+    await using client = new Client(target);
+    // The delay after the third attempt does not end by itself.
+    const timers = mock.method(globalThis, "setTimeout", (callback, delayMs) => {
+      const isBackoff = attempts === 3 && isDown && delayMs <= 1000;
+      if (isBackoff) isDown = false;
+      return setRealTimeout(callback, isBackoff ? 600_000 : delayMs);
+    });
+    const first = client.ephemeral.push("q", 1, LONG);
+    await until(() => !isDown);
+    timers.mock.restore();
+    await Promise.all([first, client.ephemeral.push("q", 2)]);
+  },
+
+  async silentSessionStaysOpenForItsPushWhileOtherQueuesContinue() {
+    const stored = [];
+    let frozen;
+    const target = await scriptedBroker(
+      ({ messages: [{ payload }] }, socket) => {
+        if (socket !== (frozen ??= socket)) return [201, { pushed: stored.push(payload) }];
+      },
+      (_frame, socket) => (socket === frozen ? null : {}),
+    );
+    await using client = new Client(target);
+    // The session counts the ticks of this timer.
+    const timers = mock.method(globalThis, "setInterval");
+    const first = client.ephemeral.push("q", "first", LONG);
+    await until(() => frozen);
+    const [tick] = timers.mock.calls[0].arguments;
+    timers.mock.restore();
+    for (let second = 0; second < 12; second++) tick();
+    const later = client.ephemeral.push("q", "later", LONG);
+    await Promise.race([first, client.ephemeral.push("other", "other", LONG)]);
+    assert.deepEqual(stored, ["other"]);
+    const writer = new FrameWriter();
+    writer.write(RESPONSE, frozen.lastId, 0, 201, "", { flags: JSON_FLAG, headers: "", payload: '{"pushed":1}' });
+    writer.send((bytes) => frozen.send(bytes));
+    assert.deepEqual(await Promise.all([first, later]), [{ pushed: 1 }, { pushed: 2 }]);
   },
 
   async textOfEverySizeClassArrivesIntact(client, queue) {

@@ -90,6 +90,7 @@ ErrorCode = Literal[
     "unsupported_media_type",
     "unsupported_version",
     "user_limit_exceeded",
+    "websocket_required",
     "worker_lost",
     "wrong_encryption_key",
 ]

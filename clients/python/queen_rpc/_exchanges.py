@@ -14,7 +14,7 @@ from typing import Any
 from ._channel import Channel
 from ._protocol import CANCEL_REQUEST, EMPTY_BODY, NEEDS_RECEIPT, RECEIPT, REQUEST, RESPONSE, QueenError, clamp, fail
 from ._push_order import PushOrder
-from ._request import OUTAGE_CODES, REQUESTS_MAX, Request, response_error, result_of
+from ._request import OUTAGE_CODES, REQUESTS_MAX, RETRY_CODES, Request, response_error, result_of
 from ._session import Session
 from ._timers import DeadlineTimer, backoff_s
 
@@ -133,7 +133,8 @@ class Exchange:
     def on_failure(self, error: QueenError) -> None:
         """Ends the attempt in progress."""
         channel, request = self.channel, self.request
-        channel.push_order.block_for_retry(self)  # Before `detach` lets other requests start.
+        if error.status == 401 or error.code in RETRY_CODES:
+            channel.push_order.block_for_retry(self)  # Before `detach` lets other requests start.
         channel.on_request_failed(self.detach(), error)
         request.on_failure(error)
         self.rejection = error
@@ -161,9 +162,7 @@ class Exchange:
         if self.result.done():
             return
         self.set_deadline(self.final_deadline)
-        if self.channel.push_order.hold(self):
-            self.channel.push_order.unblock(self)
-        else:
+        if not self.channel.push_order.hold(self):
             self.channel.submit_first([self])
 
     def fail(self, error: QueenError) -> None:

@@ -9,7 +9,7 @@ from urllib.parse import SplitResult
 
 from ._protocol import QueenError, is_user_limit
 from ._refusal import HandshakeError
-from ._session import Session
+from ._session import UNRESPONSIVE, Session
 from ._timers import Backoff, with_timeout
 
 # The limit for opening a session starts short, so that the next broker is tried soon.
@@ -52,6 +52,10 @@ class Channel:
 
     def on_lost(self, session: Session, reason: str) -> None:
         """The session has ended without notice."""
+
+    def on_unresponsive(self, session: Session) -> None:
+        """Repeats with each ping, until the session answers or ends."""
+        session.abort(UNRESPONSIVE)
 
     def on_renewal_failed(self, session: Session, error: QueenError) -> None:
         raise NotImplementedError

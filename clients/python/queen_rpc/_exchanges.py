@@ -15,7 +15,7 @@ from ._channel import Channel
 from ._protocol import CANCEL_REQUEST, EMPTY_BODY, NEEDS_RECEIPT, RECEIPT, REQUEST, RESPONSE, QueenError, clamp, fail
 from ._push_order import PushOrder
 from ._request import OUTAGE_CODES, REQUESTS_MAX, RETRY_CODES, Request, response_error, result_of
-from ._session import Session
+from ._session import UNRESPONSIVE, Session
 from ._timers import DeadlineTimer, backoff_s
 
 # The broker keeps a response until its receipt, so that of a larger one does not wait for the next write.
@@ -260,6 +260,23 @@ class RequestChannel(Channel):
 
     def on_connected(self, session: Session) -> None:
         self.backoff.attempts = 0  # If this session fails, its requests have their own backoff.
+        for old in self.sessions:
+            if old.is_unresponsive() and old.url != session.url:
+                self.abandon(old)
+
+    def on_unresponsive(self, session: Session) -> None:
+        """The broker may only have paused, so its requests go on until another session can take over."""
+        session.retire(UNRESPONSIVE)
+        if self.session or not session.calls:
+            self.abandon(session)
+
+    def abandon(self, session: Session) -> None:
+        """If the broker resumes, the cancellations return what it has delivered to the pops."""
+        for exchange in session.calls.values():
+            if not exchange.result.done():
+                exchange.send_cancellation()
+        session.flush()
+        session.abort(UNRESPONSIVE)
 
     def on_connect_failed(self, error: QueenError) -> None:
         """The requests that may be repeated keep their place in the outbox."""

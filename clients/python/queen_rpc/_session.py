@@ -21,6 +21,7 @@ PING_INTERVAL_S = 2
 PAUSE_MIN_S = PING_INTERVAL_S + 2
 # Counting pings instead of seconds keeps a blocked event loop from being taken for a frozen broker.
 UNANSWERED_PINGS_MAX = 3
+UNRESPONSIVE = "the broker does not answer pings"
 # Data frames that are ready together share a message of up to this size.
 BATCH_BYTES = 64 * 1024
 NAME_BYTES_MAX = 2**16 - 1
@@ -278,12 +279,17 @@ class Session(WSListener):
         unread_space = len(self.transport.underlying_transport.get_protocol().get_buffer(-1))
         if unread_space != self.unread_space:
             self.unanswered_pings = 0
-        if self.unanswered_pings == UNANSWERED_PINGS_MAX:
-            return self.abort("the broker does not answer pings")
+        if self.unanswered_pings >= UNANSWERED_PINGS_MAX:
+            self.channel.on_unresponsive(self)
+            if self.is_closed:
+                return
         self.unanswered_pings += 1
         self.send_control({"op": "ping", "id": next(self.ids)})
         self.unread_space = unread_space
         self.loop.call_later(PING_INTERVAL_S, self.ping)
+
+    def is_unresponsive(self):
+        return self.unanswered_pings > UNANSWERED_PINGS_MAX
 
     def start_probe(self):
         """Holds back calls until the session is known to have outlasted a pause. If the broker has

@@ -115,8 +115,11 @@ class Exchange:
     def on_lost(self, error: QueenError) -> None:
         if self.result.done():
             self.detach()
-        elif self.request.wait and self.session and self.session.has_all_responses:
-            self.on_failure(QueenError("unavailable", error.message))  # The long poll has delivered nothing.
+        elif (session := self.session) and session.has_all_responses:
+            # The ack of an `ack/next` runs before its pop waits. Such a request is idempotent.
+            self.request.may_have_run |= "/ack/next" in self.request.target.partition("?")[0]
+            code = "overloaded" if session.is_overloaded else "unavailable"
+            self.on_failure(QueenError(code, error.message), must_resend=not session.is_overloaded)
         else:
             self.on_failure(error)
 
@@ -130,16 +133,17 @@ class Exchange:
         else:
             self.fail(self.request.final_error(self.rejection or self.channel.unsent_error()))
 
-    def on_failure(self, error: QueenError) -> None:
+    def on_failure(self, error: QueenError, must_resend: bool = False) -> None:
         """Ends the attempt in progress."""
         channel, request = self.channel, self.request
-        if error.status == 401 or error.code in RETRY_CODES:
+        must_resend |= error.status == 401  # The token has expired. The next session replaces it, or is rejected.
+        if must_resend or error.code in RETRY_CODES:
             channel.push_order.block_for_retry(self)  # Before `detach` lets other requests start.
         channel.on_request_failed(self.detach(), error)
         request.on_failure(error)
         self.rejection = error
         self.set_deadline(self.final_deadline)
-        if error.status == 401:  # The token has expired. The next session replaces it, or is rejected.
+        if must_resend:
             channel.loop.call_later(backoff_s(request.failures), self.resubmit)
         elif (delay_s := self.retry_delay_s(error)) is not None:
             channel.loop.call_later(delay_s, self.resubmit)

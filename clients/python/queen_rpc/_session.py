@@ -46,7 +46,8 @@ class Session(WSListener):
         self.is_open = self.is_authenticated = self.is_paused = False
         self.is_retired = self.is_closed = False
         self.is_detached = False  # The broker is not a member of its cluster.
-        self.has_all_responses = False  # The broker has closed the session after all that it has written.
+        self.has_all_responses = False  # The broker has not executed the requests that have no response.
+        self.is_overloaded = False  # The broker has closed the session for lack of memory.
 
         self.operations = {}  # Futures of results, by id.
         self.calls = calls = {}  # Calls that have been written, by id.
@@ -204,7 +205,7 @@ class Session(WSListener):
                 self.on_fragment(fragment)
             elif fragment.msg_type == WSMsgType.CLOSE:
                 transport.send_close(WSCloseCode.OK)
-                self.has_all_responses = fragment.get_close_code() == WSCloseCode.POLICY_VIOLATION
+                self.is_overloaded = fragment.get_close_code() == WSCloseCode.TRY_AGAIN_LATER
                 self.abort(f"closed by the broker: {fragment.get_close_reason() or 'no reason'}")
         except Exception as error:
             self.abort(f"cannot process a message: {error!r}")
@@ -248,6 +249,8 @@ class Session(WSListener):
                     if member := self.members.get(frame["member"]):
                         member.end(error_of(frame))
                         member.leave()
+                case "drained":
+                    self.has_all_responses = True
                 case "reconnect":
                     self.retire("the broker is stopping or is cut off from its cluster")
         self.close_if_drained()

@@ -33,6 +33,8 @@ class Exchange:
 
     id: int
     status: int
+    # The status and body with which a stopping broker has ended the long poll early.
+    empty_response: tuple[int, bytes] | None = None
 
     def __init__(self, channel: "RequestChannel", request: Request, timeout: float | None):
         self.channel = channel
@@ -56,6 +58,7 @@ class Exchange:
             return
         name = f"{request.method} {request.target}"
         if request.wait:
+            self.deadline = self.final_deadline
             name += f"&wait=true&timeout={max(round(1000 * min(request.wait, self.poll_ends_at - monotonic())), 1)}"
         self.id = next(session.ids)
         try:
@@ -79,7 +82,8 @@ class Exchange:
         if not flags & NEEDS_RECEIPT:
             session = self.detach()
             if session.is_retired and self.request.wait and monotonic() < self.poll_ends_at < inf:
-                return self.resubmit()  # A stopping broker has ended the long poll early.
+                self.empty_response = status, content
+                return self.resubmit()
         self.status = status
         self.result.set_result(content)
 
@@ -131,7 +135,7 @@ class Exchange:
             self.request.on_slow_attempt()
             self.on_failure(QueenError("outcome_unknown", f"no response from {self.session.host}: timed out"))
         else:
-            self.fail(self.request.final_error(self.rejection or self.channel.unsent_error()))
+            self.give_up(self.rejection or self.channel.unsent_error())
 
     def on_failure(self, error: QueenError, must_resend: bool = False) -> None:
         """Ends the attempt in progress."""
@@ -142,7 +146,7 @@ class Exchange:
         channel.on_request_failed(self.detach(), error)
         request.on_failure(error)
         self.rejection = error
-        self.set_deadline(self.final_deadline)
+        self.reset_deadline()
         if must_resend:
             channel.loop.call_later(backoff_s(request.failures), self.resubmit)
         elif (delay_s := self.retry_delay_s(error)) is not None:
@@ -154,18 +158,27 @@ class Exchange:
             self.fail(error)
             return None
         if (delay_s := self.request.retry_delay_s(error, self.final_deadline)) is None:
-            self.fail(self.request.final_error(error))
+            self.give_up(error)
         return delay_s
 
-    def set_deadline(self, deadline: float) -> None:
-        self.deadline = deadline
+    def give_up(self, error: QueenError) -> None:
+        """A long poll that finds no other broker returns the empty result of the one that has stopped."""
+        if self.empty_response and error.code in RETRY_CODES and not (self.request.may_have_run or self.result.done()):
+            self.status, content = self.empty_response
+            self.result.set_result(content)
+        else:
+            self.fail(self.request.final_error(error))
+
+    def reset_deadline(self) -> None:
+        """For the time between two attempts."""
+        self.deadline = deadline = self.poll_ends_at if self.empty_response else self.final_deadline
         if deadline < self.channel.timer.earliest:
             self.channel.timer.set(deadline)
 
     def resubmit(self) -> None:
         if self.result.done():
             return
-        self.set_deadline(self.final_deadline)
+        self.reset_deadline()
         if not self.channel.push_order.hold(self):
             self.channel.submit_first([self])
 

@@ -81,7 +81,7 @@ class Exchange:
             return self.on_failure(response_error(status, content))
         if not flags & NEEDS_RECEIPT:
             session = self.detach()
-            if session.is_retired and self.request.wait and monotonic() < self.poll_ends_at < inf:
+            if session.is_retired and not session.keeps_polls and monotonic() < self.poll_ends_at < inf:
                 self.empty_response = status, content
                 return self.resubmit()
         self.status = status
@@ -306,7 +306,7 @@ class RequestChannel(Channel):
     def on_disconnected(self, session: Session, reason: str) -> None:
         for exchange in session.calls.values():
             self.push_order.block(exchange)
-        if session.is_open:
+        if session.is_open and not session.keeps_polls:
             self.loop.call_later(POLL_MOVE_DELAY_S, self.move_polls, session)
 
     def move_polls(self, session: Session) -> None:
@@ -322,5 +322,6 @@ class RequestChannel(Channel):
         return result
 
     def on_renewal_failed(self, session: Session, error: QueenError) -> None:
+        session.keeps_polls = True  # The next session may be rejected too, or be of another tenant.
         session.retire(error.message)
         session.close_if_drained()

@@ -47,6 +47,7 @@ class Session(WSListener):
         self.is_retired = self.is_closed = False
         self.is_detached = False  # The broker is not a member of its cluster.
         self.has_all_responses = False  # The broker has not executed the requests that have no response.
+        self.keeps_polls = False  # Its long polls stay after it is retired.
         self.is_overloaded = False  # The broker has closed the session for lack of memory.
 
         self.operations = {}  # Futures of results, by id.

@@ -226,7 +226,10 @@ class RequestChannel(Channel):
         self.exchanges[exchange] = None
         if exchange.deadline < self.timer.earliest:
             self.timer.set(exchange.deadline)
-        if self.session and self.session.token != self.settings.token:  # Another thread has just set it.
+        if not self.session:
+            if timeout is not None:  # It could time out behind the backoff of others, although the broker is back.
+                self.backoff.shorten()
+        elif self.session.token != self.settings.token:  # Another thread has just set it.
             self.renew_token()
         if self.outbox and not exchange.is_limited:
             self.submit_first([exchange])

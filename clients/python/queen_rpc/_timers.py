@@ -2,11 +2,13 @@
 
 import asyncio
 import random
+from contextlib import suppress
 from math import inf
 from time import monotonic
 
 BACKOFF_MIN_S = 0.02
 BACKOFF_MAX_S = 1
+SHORTENED_BACKOFF_S = 0.05
 POLL_INTERVAL_S = 0.002
 # Spaces out the scans of many deadlines, so that they take a small share of the time.
 SCAN_INTERVAL_PER_ITEM_S = 5e-6
@@ -23,11 +25,21 @@ class Backoff:
 
     def __init__(self):
         self.attempts = self.last_attempt = 0
+        self.is_shortened = asyncio.Event()
+
+    def shorten(self):
+        """Limits the current or next delay to SHORTENED_BACKOFF_S."""
+        self.is_shortened.set()
 
     async def wait(self):
         if monotonic() - self.last_attempt > BACKOFF_MAX_S:
             self.attempts = 0
-        await asyncio.sleep(backoff_s(self.attempts))
+        delay_s = backoff_s(self.attempts)
+        await asyncio.sleep(min(delay_s, SHORTENED_BACKOFF_S))
+        if delay_s > SHORTENED_BACKOFF_S:
+            with suppress(asyncio.TimeoutError):
+                await with_timeout(self.is_shortened.wait(), delay_s - SHORTENED_BACKOFF_S)
+        self.is_shortened.clear()
         self.attempts += 1
         self.last_attempt = monotonic()
 

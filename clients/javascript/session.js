@@ -3,6 +3,7 @@
 import { BrokerClock } from "./broker_clock.js";
 import { QueenError, brokerError, tooLargeError } from "./errors.js";
 import { CANCEL, CANCEL_REQUEST, EMPTY_BODY, FrameJoiner, FrameWriter, readFrames } from "./frames.js";
+import { ID_MAX, IdMap } from "./id_map.js";
 import { parseJson } from "./payloads.js";
 import { platform } from "./platform.js";
 import { fetchRefusal, handshakeError } from "./refusal.js";
@@ -15,8 +16,6 @@ const BATCH_FRAMES = 32;
 const BUFFERED_BYTES_MAX = 1024 * 1024;
 // A browser has no event for the progress of writing.
 const BUFFER_POLL_MS = 1;
-// V8 stores larger integers less efficiently.
-const ID_MAX = 2 ** 30 - 1;
 
 // Timeouts count ticks, because a blocked event loop then uses up only one, however long it takes.
 const TICK_MS = 1000;
@@ -43,7 +42,7 @@ export class Session {
   /** Workers and subscribers, by id. A retired session stays open for them. */
   #members = new Map();
   /** The calls and other operations whose outcome is awaited, by id. Likewise. */
-  #pending = new Map();
+  #pending = new IdMap();
   /** Whether the next session should be on another broker. */
   hasFailed = false;
   /** Whether the broker is not a member of its cluster. */
@@ -160,7 +159,7 @@ export class Session {
 
   /** Returns those whose outcome is awaited. */
   operations() {
-    return [...this.#pending.values()];
+    return [...this.#pending.values(this.#lastId)];
   }
 
   /** Returns the id of the new member. */
@@ -213,7 +212,7 @@ export class Session {
 
   #nextId() {
     do this.#lastId = (this.#lastId % ID_MAX) + 1;
-    while (this.#pending.has(this.#lastId) || this.#members.has(this.#lastId));
+    while (this.#pending.get(this.#lastId) || this.#members.has(this.#lastId));
     return this.#lastId;
   }
 
@@ -374,7 +373,7 @@ export class Session {
     else this.#socket.close();
     const error = this.#closeError(reason);
     this.#owner.onClosed(this, error);
-    for (const operation of this.#pending.values()) operation.fail(error);
+    for (const operation of this.#pending.values(this.#lastId)) operation.fail(error);
     for (const member of this.#members.values()) member.onLost(error);
     this.#closed.resolve();
   }

@@ -16,6 +16,7 @@ import { setTimeout as setRealTimeout } from "node:timers";
 import { setTimeout as sleep } from "node:timers/promises";
 import { WebSocketServer } from "ws";
 import { FrameWriter, JSON_FLAG, REQUEST, RESPONSE, readFrames } from "../../../clients/javascript/frames.js";
+import { ID_MAX, IdMap } from "../../../clients/javascript/id_map.js";
 import { Client, GapError, Job, QueenError, Transaction } from "../../../clients/javascript/index.js";
 
 const [url, secureUrl, certificate, prefix] = process.argv.slice(2);
@@ -203,6 +204,14 @@ const checks = {
     writer.write(RESPONSE, frozen.lastId, 0, 201, "", { flags: JSON_FLAG, headers: "", payload: '{"pushed":1}' });
     writer.send((bytes) => frozen.send(bytes));
     assert.deepEqual(await Promise.all([first, later]), [{ pushed: 1 }, { pushed: 2 }]);
+  },
+
+  idMapKeepsItsOrderAcrossCollisionsAndTheLargestId() {
+    const [map, ids] = [new IdMap(), [...range(1500).map((number) => ID_MAX - 1499 + number), 1, 2, 3]];
+    for (const id of ids) map.set(id, { id });
+    for (const id of [0, 4, ...ids.filter((id) => id % 2)]) map.delete(id);
+    const expected = ids.filter((id) => id % 2 === 0).map((id) => ({ id }));
+    assert.deepEqual([[...map.values(3)], map.size, map.get(1)], [expected, expected.length, undefined]);
   },
 
   async textOfEverySizeClassArrivesIntact(client, queue) {

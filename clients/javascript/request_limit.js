@@ -19,8 +19,8 @@ export class RequestLimit {
 
   /** @param {Request} request Is sent now, or when others have ended. */
   enter(request) {
-    if (this.#inProgress < this.max) this.#start(request);
-    else this.#waiting.add(request);
+    if (this.#inProgress >= this.max) this.#waiting.add(request);
+    else if (!request.holdBack()) this.#start(request);
   }
 
   /** @param {Request[]} requests Are sent in this order, and before those that wait. */
@@ -47,13 +47,12 @@ export class RequestLimit {
       const next = /** @type {Request} */ (this.#urgent.pop() ?? this.#oldest.next().value);
       this.#waiting.delete(next);
       // One without enough time is left to its timeout.
-      if (next.index >= 0 && next.hasTimeAfter(0)) this.#start(next);
+      if (next.index >= 0 && !next.holdBack() && next.hasTimeAfter(0)) this.#start(next);
     }
   }
 
   /** @param {Request} request */
   #start(request) {
-    if (request.holdBack()) return;
     this.#inProgress++;
     request.hasSlot = true;
     request.send();

@@ -41,7 +41,7 @@ function connectError(host, error) {
 export class Session {
   /** Workers and subscribers, by id. A retired session stays open for them. */
   #members = new Map();
-  /** The calls and other operations whose outcome is awaited, by id. Likewise. */
+  /** @type {IdMap<any>} The calls and other operations whose outcome is awaited, by id. Likewise. */
   #pending = new IdMap();
   /** Whether the next session should be on another broker. */
   hasFailed = false;

@@ -9,6 +9,8 @@ const TIMEOUT_MS = 10_000;
 // The first limit for a request that can be resent. It is short, to get past a frozen broker.
 const ATTEMPT_TIMEOUT_MS = 3000;
 const ATTEMPT_TIMEOUT_MAX_MS = 64_000;
+// A large body gets more time, because a repeat would only queue behind its upload. This is the broker's lowest rate.
+const UPLOAD_BYTES_PER_MS_MIN = 64;
 // With less time than this, another attempt would only turn a known outcome into an unknown one.
 const RETRY_TIME_MIN_MS = 250;
 const UNAVAILABLE_CODES = ["unavailable", "durable_unavailable", "ephemeral_unavailable", "ephemeral_forward_failed"];
@@ -115,7 +117,8 @@ export class Request {
     // A long poll would keep others waiting.
     this.limit = this.waitMs ? null : limit;
     this.attemptMs = options.canResend ? ATTEMPT_TIMEOUT_MS + (options.extraAttemptMs ?? 0) : Infinity;
-    this.endsAt = options.shouldRetry ? Infinity : performance.now() + (options.timeoutMs ?? TIMEOUT_MS) + this.waitMs;
+    this.startedAt = performance.now();
+    this.endsAt = options.shouldRetry ? Infinity : this.startedAt + (options.timeoutMs ?? TIMEOUT_MS) + this.waitMs;
     /** Of the current attempt. */
     this.deadline = this.endsAt;
     this.#unknown = options.history?.unknown ?? null;
@@ -159,7 +162,8 @@ export class Request {
   /** @param {number} now */
   startAttemptTimer(now) {
     if (this.attemptMs === Infinity) return;
-    this.requests.setDeadline(this, Math.min(now + this.attemptMs + this.waitMs, this.endsAt));
+    const uploadMs = this.payload.length / UPLOAD_BYTES_PER_MS_MIN;
+    this.requests.setDeadline(this, Math.min(now + this.attemptMs + this.waitMs + uploadMs, this.endsAt));
   }
 
   /**

@@ -12,7 +12,11 @@ import { Deadlines, within } from "./timers.js";
  * @typedef {import("./request.js").Options} Options
  */
 
+const BLOCKED_MS_MIN = 50;
+
 export class Requests {
+  /** @type {Request[]} Those that the running synchronous code has started. */
+  #started = [];
   #all = new Deadlines((/** @type {Request} */ request) => request.index >= 0 && request.onTimeout());
   #connection;
   // Behind large requests or responses, a renewal could wait until its lease has expired.
@@ -75,7 +79,20 @@ export class Requests {
   add(request) {
     if (this.isClosed) throw closedError();
     this.#all.add(request);
+    if (this.#started.push(request) === 1) queueMicrotask(this.#excuseBlockedTime);
   }
+
+  /** No request makes progress while the code that has started it is still running, so that time does not count. */
+  #excuseBlockedTime = () => {
+    const now = performance.now();
+    for (const request of this.#started) {
+      const blockedMs = now - request.startedAt;
+      if (blockedMs < BLOCKED_MS_MIN) break;
+      request.endsAt += blockedMs;
+      this.#all.update(request, request.deadline + blockedMs);
+    }
+    this.#started.length = 0;
+  };
 
   /** Returns false if the request has ended before. @param {Request} request */
   delete(request) {

@@ -20,6 +20,8 @@ from ._timers import DeadlineTimer, backoff_s
 
 # The broker keeps a response until its receipt, so that of a larger one does not wait for the next write.
 LARGE_RESPONSE_BYTES = 64 * 1024
+# A large body gets more time, because a repeat would only queue behind its upload. This is the broker's lowest rate.
+UPLOAD_BYTES_PER_S_MIN = 64 * 1024
 # A stopping broker ends its long polls itself. Those that remain after this time are cancelled and sent again.
 POLL_MOVE_DELAY_S = 0.25
 # While all brokers fail some requests, as without their database, the others must not wait for one session after another.
@@ -69,7 +71,8 @@ class Exchange:
         session.calls[self.id] = self
         channel.limited_count += self.is_limited
         if request.is_idempotent:
-            self.deadline = min(self.deadline, monotonic() + request.attempt_timeout + request.wait)
+            upload_s = len(request.body) / UPLOAD_BYTES_PER_S_MIN
+            self.deadline = min(self.deadline, monotonic() + request.attempt_timeout + request.wait + upload_s)
             if self.deadline < channel.timer.earliest:
                 channel.timer.set(self.deadline)
 

@@ -581,6 +581,19 @@ const checks = {
     await Promise.all(attempts.map((attempt) => assert.rejects(attempt, TypeError)));
   },
 
+  async timeoutDoesNotCountTheCodeThatStartedTheRequest(client, queue) {
+    await client.ephemeral.push(queue, 0, LONG);
+    const now = performance.now.bind(performance);
+    const push = (_, number) => client.ephemeral.push(queue, number, { timeoutMs: 20_000 });
+    const pushes = Array.from({ length: 2 * REQUESTS_MAX }, push);
+    const clock = mock.method(performance, "now", () => now() + 120_000);
+    try {
+      await Promise.all(pushes);
+    } finally {
+      clock.mock.restore();
+    }
+  },
+
   async nameThatJsonMakesAStringIsAccepted(client, queue) {
     const [name, key] = [{ toJSON: () => queue }, new Date(0)];
     const transaction = new Transaction();

@@ -96,7 +96,7 @@ impl RequestHandler {
         first: Result<Intent<'a>, ApiError>,
         request_id: RequestId,
     ) -> Submission<Response<'a>> {
-        let first = first.and_then(|it| self.next_pops.insert(request_id, request).map(|()| it));
+        let first = self.next_pops.insert(request_id, request).and(first);
         let outcome = match self.submit(route, request, first, request_id) {
             Submission::Ready(part) if part.cost_bytes() <= INLINE_RESPONSE_BYTES_MAX => {
                 self.on_part(request_id, part)

@@ -60,7 +60,7 @@ impl ConnectionBudget {
         self.has_room(tenant, self.0.quarter_bytes)
     }
 
-    /// Like [`Self::allows_pipelining`], for a request of a session that can just as well wait. Those
+    /// Like `allows_pipelining`, for a request of a session that can just as well wait. Those
     /// leave a quarter to calls and long polls, which would fail.
     #[inline]
     pub fn allows_deferrable(&self, tenant: Option<TenantId>) -> bool {

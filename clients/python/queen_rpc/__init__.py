@@ -15,7 +15,6 @@ from ssl import SSLContext, create_default_context
 from time import monotonic
 from types import SimpleNamespace
 from typing import Any, NamedTuple
-from urllib.parse import urlsplit
 
 from ._call_options import call_options
 from ._calls import BroadcastRequest, Call, MembersPage, Publish, request_body
@@ -43,7 +42,7 @@ from ._streams import StreamRequest
 from ._sync import Listener, SyncClient, SyncLock, SyncMemberWatch, SyncService, SyncSubscription
 from ._tokens import token_from_environment
 from ._transaction import EphemeralJob, Job, Transaction
-from ._transport import select_proxy
+from ._urls import EXPECTED, parse_url
 from ._workers import Worker
 
 __all__ = [
@@ -97,6 +96,8 @@ class Client(DurableQueues):
     spread over the brokers, unless `shuffle_urls` is false. `name`, of at most 128 bytes,
     identifies the client to operators in the list of connections.
 
+    A URL such as unix:///run/queen/queen.sock names the broker's QUEEN_SOCKET. Its path is percent-decoded.
+
     Without `urls`, it uses QUEEN_URL (a list separated by commas, or http://127.0.0.1:6632), and
     QUEEN_TOKEN and QUEEN_TENANT as defaults. The file QUEEN_TOKEN_FILE takes precedence over
     QUEEN_TOKEN, and is read again at each renewal. With `urls`, it ignores all four.
@@ -121,12 +122,10 @@ class Client(DurableQueues):
             urls = os.getenv("QUEEN_URL", "").replace(",", " ").split() or "http://127.0.0.1:6632"
             token = token_from_environment() if token is None else token
             tenant = (os.getenv("QUEEN_TENANT") or None) if tenant is None else tenant
-        parsed = [urlsplit(url) for url in ([urls] if isinstance(urls, str) else urls)]
-        if not parsed or any(
-            url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in parsed
-        ):
-            raise ValueError(f"expected URLs such as http://127.0.0.1:6632, got {urls!r}")
-        if tls is None and any(url.scheme == "https" for url in parsed):
+        parsed = [parse_url(url) for url in ([urls] if isinstance(urls, str) else urls)]
+        if not parsed:
+            raise ValueError(f"{EXPECTED}, got {urls!r}")
+        if tls is None and any(url.is_secure for url in parsed):
             tls = create_default_context()
         self._settings = SimpleNamespace(
             urls=parsed,
@@ -137,7 +136,6 @@ class Client(DurableQueues):
             name=name,
             tls=tls,
             shuffle_urls=shuffle_urls,
-            proxies={url: select_proxy(url) for url in parsed},
             on_connected=on_connected,
             on_disconnected=on_disconnected,
         )

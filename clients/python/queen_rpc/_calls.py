@@ -350,7 +350,7 @@ class Caller(Channel):
     # Events
 
     def on_connected(self, session):
-        self.connection.notify(self.settings.on_connected, session.url.geturl())
+        self.connection.notify(self.settings.on_connected, session.url.text)
 
     def on_connect_failed(self, error):
         if not (self.last_error and self.last_error.code == error.code):

@@ -5,12 +5,13 @@ from collections import OrderedDict
 from contextvars import Context
 from time import monotonic
 from typing import Any
-from urllib.parse import SplitResult
 
 from ._protocol import QueenError, is_user_limit
 from ._refusal import HandshakeError
 from ._session import UNRESPONSIVE, Session
 from ._timers import Backoff, with_timeout
+from ._unix_socket import UnixSocketError
+from ._urls import BrokerUrl
 
 # The limit for opening a session starts short, so that the next broker is tried soon.
 CONNECT_TIMEOUT_MIN_S = 3
@@ -27,7 +28,7 @@ class Channel:
         self.connection = connection
         self.settings = connection.settings
         self.loop: asyncio.AbstractEventLoop = connection.loop
-        self.urls: list[SplitResult] = []
+        self.urls: list[BrokerUrl] = []
         self.connect_duration_s = 0.0  # Of the last attempt that succeeded or timed out.
         self.session: Session | None = None  # The session for new work. Its URL is the first of `urls`.
         self.sessions: list[Session] = []  # Includes retired sessions.
@@ -227,7 +228,8 @@ def is_rejection(error: QueenError) -> bool:
 
 
 def unavailable_error(session: Session, cause: Exception) -> QueenError:
-    message = f"cannot connect to {session.host}: {cause if isinstance(cause, QueenError) else repr(cause)}"
-    if session.proxy:
-        message += f", through the proxy {session.proxy.rpartition('@')[2]}"
+    reason = str(cause) if isinstance(cause, (QueenError, UnixSocketError)) else repr(cause)
+    message = f"cannot connect to {session.host}: {reason}"
+    if proxy := session.url.proxy:
+        message += f", through the proxy {proxy.rpartition('@')[2]}"
     return QueenError("unavailable", message)

@@ -3,13 +3,13 @@
 from contextlib import suppress
 from time import monotonic
 from typing import Any
-from urllib.parse import SplitResult
 
 from picows import WSInvalidStatusError
 
 from ._http import Http
 from ._protocol import SESSION_PATH, QueenError, decode
 from ._request import ATTEMPT_TIMEOUT_MIN_S, Request
+from ._urls import BrokerUrl
 
 WEBSOCKET_ADVICE = "calls, topics, queues and keys need WebSockets, so enable them in any proxy before the broker"
 
@@ -18,7 +18,7 @@ class HandshakeError(QueenError):
     """A handshake has no token, so this is no rejection of one."""
 
 
-async def refusal_of(http: Http, url: SplitResult, error: WSInvalidStatusError) -> HandshakeError | None:
+async def refusal_of(http: Http, url: BrokerUrl, error: WSInvalidStatusError) -> HandshakeError | None:
     """Returns None if the response is not from a broker."""
     response = error.response
     if not (response and response.status >= 400 and "application/json" in response.headers.get("content-type", "")):

@@ -14,6 +14,7 @@ from ._broker_clock import BrokerClock
 from ._protocol import HEADER, LIBRARY, SESSION_PATH, VERSION, QueenError, decode, error_of, fail
 from ._refusal import WEBSOCKET_ADVICE, refusal_of
 from ._transport import open_socket, release_descriptor
+from ._unix_socket import connect_unix_socket
 
 # Pings are also sent while input arrives, because those of the broker are behind that input.
 PING_INTERVAL_S = 2
@@ -38,8 +39,7 @@ class Session(WSListener):
         self.channel = channel
         self.loop = channel.loop
         self.url = url
-        self.host = url.netloc.rpartition("@")[2]  # Without any password.
-        self.proxy = channel.settings.proxies[url]
+        self.host = url.host
         self.token = channel.settings.token
         self.transport = None
         self.max_message_bytes = self.batch_bytes = 16 * 1024
@@ -69,22 +69,22 @@ class Session(WSListener):
         self.probe = None  # The future of the operation that holds back calls, until it has succeeded.
 
     async def upgrade(self, settings):
-        is_secure = self.url.scheme == "https"
-        path = self.url.path.rstrip("/") + SESSION_PATH
+        url, socket_path = self.url, self.url.socket_path
         await ws_connect(
             lambda: self,
-            f"{'wss' if is_secure else 'ws'}://{self.url.netloc}{path}",
-            ssl_context=settings.tls if is_secure else None,
+            f"ws{url.base.removeprefix('http')}{SESSION_PATH}",
+            ssl_context=settings.tls if url.is_secure else None,
             # Send no `Authorization`: a broker that trusts `x-queen-tenant` could then reject `renew`.
             extra_headers={"x-queen-tenant": str(settings.tenant)} if settings.tenant else None,
-            proxy=self.proxy,
-            socket_factory=open_socket,
+            proxy=url.proxy,
+            socket_factory=(lambda _: connect_unix_socket(socket_path)) if socket_path else open_socket,
             websocket_handshake_timeout=None,
             max_frame_size=2**31 - 1,
             # The token must not be sent to another host.
             max_redirects=0,
             # The alternative transports are no faster here, and replace the TLS code of asyncio.
-            use_aiofastnet=False,
+            # But those of uvloop would bypass the methods of `UnixSocket`.
+            use_aiofastnet=bool(socket_path),
         )
 
     async def open(self, settings):

@@ -263,7 +263,7 @@ def test_run_logs_the_streams_that_it_cuts_at_its_timeout(client, queen_url, kin
 def test_environment_applies_only_without_a_url(monkeypatch):
     def settings(*urls, **options):
         it = SyncClient(*urls, **options)._client._settings
-        return [url.netloc for url in it.urls], it.token, it.tenant
+        return [url.host for url in it.urls], it.token, it.tenant
 
     for name, value in ("URL", "http://a, http://b"), ("TOKEN", "secret"), ("TENANT", "shop"):
         monkeypatch.setenv(f"QUEEN_{name}", value)

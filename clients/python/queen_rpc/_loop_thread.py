@@ -150,6 +150,16 @@ class RequestSubmission(Submission):
             self.awaited.cancel()
 
 
+class CloseSubmission(Submission):
+    """Creates its coroutine in the loop, so that an interruption of the caller leaves none that is never awaited."""
+
+    def begin(self, close):
+        return asyncio.create_task(close())
+
+    def discard(self, close):
+        pass
+
+
 class Wakeup:
     """A callback that will start all submissions made before it arrives in the loop."""
 
@@ -230,10 +240,10 @@ class LoopThread:
             if not (submission.is_done() or submission.withdraw()) and self.loop and not self.error:
                 self.call_soon(submission.cancel)
 
-    def run_close(self, coroutine, timeout):
-        """The coroutine continues after the timeout. Does nothing if the loop has stopped."""
+    def run_close(self, close, timeout):
+        """Runs the async function `close`, which continues after the timeout. Does nothing if the loop has stopped."""
         with suppress(QueenError):
-            self.submit(submission := Submission(coroutine))
+            self.submit(submission := CloseSubmission(close))
             if threading.current_thread() is not self.thread and submission.wait(timeout):
                 submission.result()
 

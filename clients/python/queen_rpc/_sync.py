@@ -283,7 +283,7 @@ class SyncClient:
 
         open_clients.discard(self)
         if not self._loop.stop_if_unused():
-            self._loop.run_close(close_and_stop(), timeout)
+            self._loop.run_close(close_and_stop, timeout)
 
     def __enter__(self) -> "SyncClient":
         return self
@@ -320,7 +320,7 @@ class SyncService:
 
     def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
         """See `Service.close` and `Worker.close`. Does nothing in a forked process."""
-        self._loop.run_close(self._service.close(timeout), timeout)
+        self._loop.run_close(lambda: self._service.close(timeout), timeout)
 
 
 class SyncRoutes:
@@ -401,13 +401,13 @@ class SyncLock:
             self._lock._begin()
             return self
         except BaseException:  # An interruption can come after the lock has been acquired.
-            self._loop.run_close(self._lock._leave(), 0)
+            self._loop.run_close(self._lock._leave, 0)
             raise
 
     @block_exit
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         self._lock._end()
-        self._loop.run_close(self._lock._leave(), self._lock._timeout)
+        self._loop.run_close(self._lock._leave, self._lock._timeout)
         if self.lost and error is None:
             raise self._lock._lost_error()
 
@@ -489,7 +489,7 @@ class Feed(Generic[Item]):
     def close(self) -> None:
         """Stops receiving. Does nothing in a forked process."""
         self._feeds.discard(self)
-        self._loop.run_close(self._source.close(), CLOSE_TIMEOUT_S)
+        self._loop.run_close(self._source.close, CLOSE_TIMEOUT_S)
 
     def __enter__(self: AnyFeed) -> AnyFeed:
         return self

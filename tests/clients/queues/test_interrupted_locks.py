@@ -35,8 +35,7 @@ def interrupted_at(function):
         sys.settrace(None)
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-def test_interrupted_block_frees_its_lock(broker, name):
+def test_interrupted_block_frees_its_lock(broker, name, recwarn):
     names, kept = [], []
     with SyncClient(broker.url) as client:
 
@@ -55,6 +54,9 @@ def test_interrupted_block_frees_its_lock(broker, name):
             gc.collect()
             wait_until(lambda: not any(holders(broker, name) for name in names))
             assert holders(broker, name) and not outer.lost
+    del kept, raised
+    gc.collect()
+    assert not [it for it in recwarn if "_leave' was never awaited" in str(it.message)]
 
 
 def test_interrupted_async_block_frees_its_lock(broker, name):

@@ -40,6 +40,9 @@ class Channel:
 
     # Events
 
+    def check_broker(self, session: Session) -> None:
+        """Raises QueenError if the broker that has accepted the session cannot do this work."""
+
     def on_connected(self, session: Session) -> None:
         raise NotImplementedError
 
@@ -156,6 +159,7 @@ class Channel:
         started = monotonic()
         try:
             await with_timeout(session.open(self.settings), timeout)
+            self.check_broker(session)
             if session.is_retired:
                 raise ConnectionError("the broker is stopping")
         except Exception as error:  # Includes UnicodeError for an invalid host name.

@@ -281,6 +281,11 @@ class RequestChannel(Channel):
 
     # Events
 
+    def check_broker(self, session: Session) -> None:
+        if not session.takes_requests:
+            message = f"{session.host} is too old for this library's queues, keys and timers; upgrade the broker"
+            raise QueenError("unsupported_version", message, 400)
+
     def on_connected(self, session: Session) -> None:
         self.backoff.attempts = 0  # If this session fails, its requests have their own backoff.
         for old in self.sessions:

@@ -46,6 +46,7 @@ class Session(WSListener):
         self.is_open = self.is_authenticated = self.is_paused = False
         self.is_retired = self.is_closed = False
         self.is_detached = False  # The broker is not a member of its cluster.
+        self.takes_requests = False
         self.has_all_responses = False  # The broker has not executed the requests that have no response.
         self.keeps_polls = False  # Its long polls stay after it is retired.
         self.is_overloaded = False  # The broker has closed the session for lack of memory.
@@ -109,6 +110,7 @@ class Session(WSListener):
             raise
         self.is_authenticated = True
         self.is_detached = result.get("detached", False)
+        self.takes_requests = "clockMs" in result  # Both came with the release after 0.8.0.
         self.max_message_bytes = result["maxMessageBytes"]
         self.batch_bytes = min(self.max_message_bytes, BATCH_BYTES)
 

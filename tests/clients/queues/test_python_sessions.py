@@ -1,16 +1,18 @@
 """The Python library's requests when a broker rejects them, pauses, closes their session or stops."""
 
 import asyncio
+import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 from harness import token, wait_until
-from harness.frames import CLOSE, TEXT
+from harness.frames import CLOSE, REQUEST, TEXT, Frame
 from queen_rpc import Client, QueenError, SyncClient, _session, _timers
 from queen_rpc._exchanges import Exchange
 from servers import LONG, Broker, Proxy
+from session_relay import SessionRelay
 from test_ephemeral_workers import depth
 from test_operations import SECRET
 from test_session_requests import payloads
@@ -106,6 +108,69 @@ def test_pushes_of_a_drained_session_are_resent_in_order(
         session.send_to_client(CLOSE, close_code.to_bytes(2, "big"))
         assert [push.result()["pushed"] for push in pushes] == [1] * 5
     assert payloads(broker, name) == list(range(5))
+
+
+@pytest.mark.parametrize("has_acked", [False, True])
+def test_ack_with_a_pop_may_have_run_in_a_drained_session(
+    proxy: Proxy, broker: Broker, name: str, caplog: pytest.LogCaptureFixture, has_acked: bool
+) -> None:
+    """Its repeat then finds no lease, which is no sign of a lost one."""
+    jobs = []
+    with SyncClient(proxy.url) as client:
+        client.ephemeral.configure(name, {"leaseSeconds": 3600})
+        [session] = proxy.sessions
+        if has_acked:
+            proxy.held_response = b'"results"'
+        else:
+            proxy.held = "/ack/next"
+        client.ephemeral.work(name, lambda job: jobs.append(job.payload), concurrency=1)
+        client.ephemeral.push(name, 1, timeout=LONG)
+        wait_until(lambda: session.held_responses if has_acked else session.held_requests)
+        session.forward_requests = lambda _frames: session.held_requests.clear()
+        session.forward_responses = lambda _frames: None
+        proxy.held, proxy.held_response = None, b""
+        session.send_to_client(TEXT, b'[{"op":"drained"}]')
+        session.send_to_client(CLOSE, (1008).to_bytes(2, "big"))
+        client.ephemeral.configure(f"{name}-other", {}, timeout=LONG)
+        client.ephemeral.push(name, 2, timeout=LONG)
+        wait_until(lambda: len(jobs) == 2)
+    assert (jobs, payloads(broker, name)) == ([1, 2], [])
+    assert "lost the lease" not in caplog.text
+
+
+@pytest.fixture
+def old_broker(proxy: Proxy, monkeypatch: Patch) -> str:
+    """The URL of a broker whose sessions are like those of 0.8.0."""
+    send, forward = SessionRelay.send_to_client, SessionRelay.forward_requests
+
+    def forward_requests(relay: SessionRelay, frames: list[Frame]) -> None:
+        forward(relay, [it._replace(kind=255) if it.kind == REQUEST else it for it in frames])
+
+    def send_to_client(relay: SessionRelay, opcode: int, body: bytes) -> None:
+        send(relay, opcode, re.sub(rb',"clockMs":\d+', b"", body))
+
+    monkeypatch.setattr(SessionRelay, "forward_requests", forward_requests)
+    monkeypatch.setattr(SessionRelay, "send_to_client", send_to_client)
+    return proxy.url
+
+
+def test_error_asks_for_the_upgrade_of_an_old_broker(old_broker: str, name: str) -> None:
+    with SyncClient(old_broker) as client:
+        for operation in (
+            lambda: client.ephemeral.push(name, 1, timeout=LONG),
+            lambda: client.push(name, "x" * 100_000, timeout=LONG),
+            lambda: client.kv.get(name, "key", timeout=LONG),
+            lambda: client.kv.lock(name, timeout=LONG).__enter__(),
+            lambda: client.work(name, print, concurrency=1),
+        ):
+            with pytest.raises(QueenError, match="^unsupported_version: .*; upgrade the broker$"):
+                operation()
+        client.publish(name, 1, timeout=LONG)
+
+
+def test_requests_skip_an_old_broker(old_broker: str, broker: Broker, name: str) -> None:
+    with SyncClient([old_broker, broker.url], shuffle_urls=False) as client:
+        assert client.ephemeral.push(name, 1, timeout=LONG)["pushed"] == 1
 
 
 def test_pop_is_empty_if_the_only_broker_stops(name: str, threads: ThreadPoolExecutor) -> None:

@@ -18,6 +18,7 @@ from ._protocol import QueenError, fail, log
 from ._timers import wait_while
 from ._tokens import TokenSource
 from ._transport import release_descriptor
+from ._uploads import SplitChannel
 
 ACTIVITY_POLL_INTERVAL_S = 0.05
 # How long the end of an event loop waits for the blocks of locks to end, and for their release.
@@ -62,10 +63,10 @@ class Connection:
         self.isolation = Isolation()
         self.caller = Caller(self)
         # With a session of their own, large pushes and pops cannot delay calls.
-        self.requests = RequestChannel(self)
+        self.requests = SplitChannel(self)
         # Likewise, no other request can delay the extension of a lease or the renewal of a lock.
         self.renewals = RequestChannel(self)
-        self.channels = self.caller, self.requests, self.renewals
+        self.channels = self.caller, self.requests, self.requests.uploads, self.renewals
         self.writes = set()  # The HTTP requests and locks for which `close` waits.
         # An ordered set. An Event removes its waiters in linear time only if they leave in order.
         self.consumers = {}
@@ -126,7 +127,7 @@ class Connection:
         self.caller.attempt_ended.set()
         for call in self.caller.calls:
             fail(call.result, CLOSED)
-        for exchange in [*self.requests.exchanges, *self.renewals.exchanges]:
+        for exchange in [*self.requests.exchanges, *self.requests.uploads.exchanges, *self.renewals.exchanges]:
             exchange.fail(CLOSED)
 
     def stop_consumers(self):

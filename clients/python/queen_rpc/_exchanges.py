@@ -218,7 +218,7 @@ class RequestChannel(Channel):
                 exchange.send_receipt(exchange.session, len(content))
             return result_of(exchange.status, content)
         finally:
-            self.remove(exchange)
+            exchange.channel.remove(exchange)
 
     def start(self, request: Request, timeout: float | None) -> Exchange:
         if error := self.connection.closed_error:

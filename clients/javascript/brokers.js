@@ -2,8 +2,16 @@
 // The URLs of a client, in the order in which it tries them.
 
 import { platform } from "./platform.js";
+import { UNIX_URL_EXAMPLE, parseSocketPath } from "./unix_socket.js";
 
-/** @typedef {{ httpUrl: string, url: string, proxy?: URL, position: number }} Broker */
+/**
+ * @typedef {object} Broker
+ * @property {string} httpUrl The path of a route is appended to it.
+ * @property {string} host Names the broker in messages: its host and port, or the path of its socket.
+ * @property {string} [socketPath] Replaces the address in `httpUrl`.
+ * @property {URL} [proxy]
+ * @property {number} position In the application's list.
+ */
 
 /** @param {unknown[]} items */
 function shuffle(items) {
@@ -14,19 +22,22 @@ function shuffle(items) {
 }
 
 /**
- * Returns the URLs of a broker and its sessions, the proxy for it, and its position in the list.
- * @param {string} text
+ * @param {string} url
  * @param {number} position
  * @returns {Broker}
  */
-function toBroker(text, position) {
-  const base = new URL(text);
-  if (/^https?:$/.test(base.protocol)) {
-    const httpUrl = base.origin + base.pathname.replace(/\/$/, "");
-    const url = `${httpUrl.replace("http", "ws")}/api/v1/ephemeral/session`;
-    return { httpUrl, url, proxy: platform.selectProxy(base), position };
+function toBroker(url, position) {
+  const text = `${url}`.trim();
+  if (/^unix:/i.test(text)) {
+    const socketPath = parseSocketPath(text);
+    return { httpUrl: "http://localhost", host: socketPath, socketPath, position };
   }
-  throw new TypeError(`expected a URL such as http://127.0.0.1:6632, got "${text}"`);
+  const base = URL.parse(text);
+  if (base && /^https?:$/.test(base.protocol)) {
+    const httpUrl = base.origin + base.pathname.replace(/\/$/, "");
+    return { httpUrl, host: base.host, proxy: platform.selectProxy(base), position };
+  }
+  throw new TypeError(`expected a URL such as http://127.0.0.1:6632 or ${UNIX_URL_EXAMPLE}, got "${text}"`);
 }
 
 export class Brokers {

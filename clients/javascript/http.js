@@ -28,19 +28,21 @@ export class HttpTransport {
   }
 }
 
+const nameOf = (broker) => broker.socketPath ?? broker.httpUrl;
+
 async function exchange(fetch, broker, { token, tenant }, request, signal) {
   const headers = { "content-type": "application/json" };
   if (token) headers.authorization = `Bearer ${token}`;
   if (tenant) headers["x-queen-tenant"] = tenant;
   try {
     const options = { method: request.method, headers, body: request.payload || null, signal };
-    const { status, type, text } = await fetch(broker.httpUrl + request.target(), options);
+    const { status, type, text } = await fetch(broker.httpUrl + request.target(), options, broker.socketPath);
     return decodeResponse(status, text, Boolean(text) && /json/.test(type), request.options.acceptsText);
   } catch (error) {
     if (error instanceof QueenError) throw error;
     const { isUnsent, message, code } = error;
     if (code === "UND_ERR_INVALID_ARG") throw new TypeError(message);
-    const route = broker.proxy ? `${broker.httpUrl} through the proxy ${broker.proxy.host}` : broker.httpUrl;
+    const route = broker.proxy ? `${nameOf(broker)} through the proxy ${broker.proxy.host}` : nameOf(broker);
     throw new QueenError(isUnsent ? "unavailable" : "outcome_unknown", `no response from ${route}: ${message || code}`);
   }
 }
@@ -77,7 +79,7 @@ export class HttpRequest extends Request {
     const unsent = () => this.limitError() || this.requests.http.credentials.pendingTokenError() || this.lastError;
     this.#fail(
       isInFlight
-        ? this.attemptTimedOut(broker.httpUrl)
+        ? this.attemptTimedOut(nameOf(broker))
         : unsent() || new QueenError("unavailable", "not sent: timed out"),
     );
   }

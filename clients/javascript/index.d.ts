@@ -20,7 +20,7 @@ export interface ClientOptions {
    * `cause`. Default: `console.error`, which also receives what these callbacks throw.
    */
   onError?: (error: Error) => unknown;
-  /** Called for each new session for calls and topics, with the broker's host and port. */
+  /** Called for each new session for calls and topics, with the broker's host and port, or its socket's path. */
   onConnected?: (host: string) => unknown;
   /** Called when that session is lost, or without an error when it is idle or its broker stops. */
   onDisconnected?: (error?: QueenError) => unknown;
@@ -459,7 +459,10 @@ export class Client {
    * The file `QUEEN_TOKEN_FILE` takes precedence over `QUEEN_TOKEN`, and is read again at each renewal.
    */
   constructor(options?: ClientOptions);
-  /** Ignores those variables, unless `urls` is undefined. */
+  /**
+   * Ignores those variables, unless `urls` is undefined. A URL starts with `http://` or `https://`. In Node.js,
+   * one such as `unix:///run/queen/queen.sock` names the broker's `QUEEN_SOCKET`, and its path is percent-decoded.
+   */
   constructor(urls: string | string[] | undefined, options?: ClientOptions);
   /** Replaces the bearer token, including that of running services and subscriptions. */
   setToken(token: string): void;

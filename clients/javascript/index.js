@@ -3,8 +3,9 @@
 import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 import { isUtf8 } from "node:buffer";
 import { randomBytes } from "node:crypto";
-import { setMaxListeners } from "node:events";
+import { once, setMaxListeners } from "node:events";
 import { readFileSync } from "node:fs";
+import { createConnection } from "node:net";
 import { constants } from "node:os";
 import { json } from "node:stream/consumers";
 import { callbackify, promisify } from "node:util";
@@ -13,6 +14,7 @@ import { connectTimeoutMs } from "./connection.js";
 import { isBrokerError } from "./errors.js";
 import { platform } from "./platform.js";
 import { selectProxy, tunnel } from "./proxy.js";
+import { explainSocketError } from "./unix_socket.js";
 
 export * from "./client.js";
 
@@ -24,6 +26,8 @@ const HEADERS = { "user-agent": "queen-rpc", "accept-encoding": "identity" };
 /** Node.js abandons an address when it tries the next, so that delay must grow with the timeout. */
 const tcpOptions = (timeoutMs) => ({ autoSelectFamilyAttemptTimeout: timeoutMs >> 3 });
 
+const connectToSocket = (path, signal) => createConnection({ path, signal }).once("error", explainSocketError);
+
 const COPIED_MESSAGE = { fin: true, opcode: 2, mask: true, readOnly: true, rsv1: false };
 const UNCOPIED_MESSAGE = { ...COPIED_MESSAGE, readOnly: false };
 // A copy of a longer message would not fit the pool of `Buffer`.
@@ -33,13 +37,15 @@ const COPIED_BYTES_MAX = (Buffer.poolSize >>> 1) - 16;
 class Socket extends WebSocket {
   #stream;
 
-  constructor(url, { tenant, tls, proxy, timeoutMs }) {
+  constructor(url, { tenant, tls, socketPath, proxy, timeoutMs }) {
     const tcp = tcpOptions(timeoutMs);
-    const createConnection = proxy && tunnel(proxy, url.startsWith("wss:"), tcp, timeoutMs);
+    const transport = socketPath
+      ? { createConnection: () => connectToSocket(socketPath) }
+      : { ...tcp, createConnection: proxy && tunnel(proxy, url.startsWith("wss:"), tcp, timeoutMs), ...tls };
     const messages = { maxPayload: 0, perMessageDeflate: false, skipUTF8Validation: true };
     // Send no `Authorization`: a broker that trusts `x-queen-tenant` could then reject `renew`.
     const headers = tenant && { "x-queen-tenant": Buffer.from(tenant).toString("latin1") };
-    super(url, { ...tcp, createConnection, headers, ...tls, ...messages });
+    super(url, { headers, ...transport, ...messages });
     this.on("upgrade", (response) => (this.#stream = response.socket));
     this.on("unexpected-response", async (_request, response) => {
       const status = response.statusCode;
@@ -87,7 +93,16 @@ async function createFetch(tls, signal) {
   const { Agent, buildConnector, request } = await import("undici");
   const failedAfterMs = new Map();
 
-  async function connect(target) {
+  async function connectToHost(target, tcp, timeout) {
+    const proxy = selectProxy(target);
+    const address = { host: target.hostname, port: target.port || (target.protocol === "http:" ? 80 : 443) };
+    const httpSocket = proxy && (await promisify(tunnel(proxy, false, tcp, timeout))(address));
+    if (proxy && target.protocol === "http:") return httpSocket;
+    const openSocket = promisify(buildConnector({ ...tcp, ...tls, timeout, allowH2: false }));
+    return openSocket({ ...target, servername: null, httpSocket });
+  }
+
+  async function connect(socketPath, target) {
     // The agent reconnects after an aborted request, and that socket would keep the process running.
     signal.throwIfAborted();
     const startedAt = performance.now();
@@ -98,13 +113,9 @@ async function createFetch(tls, signal) {
     const stopListening = () => signal.removeEventListener("abort", abort);
     signal.addEventListener("abort", abort);
     const tcp = { ...tcpOptions(timeout), signal: controller.signal };
-    const proxy = selectProxy(target);
-    const address = { host: target.hostname, port: target.port || (target.protocol === "http:" ? 80 : 443) };
     try {
-      const httpSocket = proxy && (await promisify(tunnel(proxy, false, tcp, timeout))(address));
-      if (proxy && target.protocol === "http:") return httpSocket.once("close", stopListening);
-      const openSocket = promisify(buildConnector({ ...tcp, ...tls, timeout, allowH2: false }));
-      const socket = await openSocket({ ...target, servername: null, httpSocket });
+      const socket = socketPath ? connectToSocket(socketPath, tcp.signal) : await connectToHost(target, tcp, timeout);
+      if (socketPath) await once(socket, "connect");
       return socket.once("close", stopListening);
     } catch (error) {
       stopListening();
@@ -114,8 +125,12 @@ async function createFetch(tls, signal) {
   }
 
   // A proxy limits the streams of an HTTP/2 connection, so long polls could hold back acks.
-  const dispatcher = new Agent({ connect: callbackify(connect), headersTimeout: 0, allowH2: false });
-  return async (url, options) => {
+  const createAgent = (socketPath) =>
+    new Agent({ connect: callbackify(connect).bind(null, socketPath), headersTimeout: 0, allowH2: false });
+  // An agent pools connections by origin, which is the same for all Unix sockets.
+  const agents = new Map();
+  return async (url, options, socketPath) => {
+    const dispatcher = agents.getOrInsertComputed(socketPath, createAgent);
     const response = await request(url, { ...options, headers: { ...options.headers, ...HEADERS }, dispatcher });
     return { status: response.statusCode, type: response.headers["content-type"], text: await response.body.text() };
   };

@@ -24,7 +24,7 @@ export const platform = {
   /** Returns the URL of the proxy for a broker, if the library has to use one itself. */
   selectProxy: (_url) => undefined,
   openSocket,
-  /** Returns a function like `fetchText`, which follows no redirect. */
+  /** Returns a function like `fetchText`, which follows no redirect. In Node.js, it also takes a socket's path. */
   createFetch: () => fetchText,
   /** Unlike `randomUUID`, `getRandomValues` is available on insecure origins. */
   randomBytes: (length) => crypto.getRandomValues(new Uint8Array(length)),

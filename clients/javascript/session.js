@@ -47,6 +47,8 @@ export class Session {
   hasFailed = false;
   /** Whether the broker is not a member of its cluster. */
   isDetached = false;
+  /** Whether the broker knows request frames. 0.8.0 does not, and is recognized by its lack of `clockMs`. */
+  takesRequests = false;
   /** Whether it has failed to connect in time. */
   hasTimedOut = false;
   clock = new BrokerClock();
@@ -76,12 +78,13 @@ export class Session {
   #idleTicks = 0;
 
   /** `owner` has `holdsProcess`, `onPing`, `onDrained`, `onSilent`, `onRetired` and `onClosed`. */
-  constructor({ url, proxy }, { token, tenant, name, tls }, timeoutMs, owner) {
-    this.host = new URL(url).host;
+  constructor({ httpUrl, host, socketPath, proxy }, { token, tenant, name, tls }, timeoutMs, owner) {
+    const url = `${httpUrl.replace("http", "ws")}/api/v1/ephemeral/session`;
+    this.host = host;
     this.#owner = owner;
     this.#connectTicks = Math.ceil(timeoutMs / TICK_MS);
     this.#proxy = proxy;
-    this.#socket = platform.openSocket(url, { tenant, tls, proxy, timeoutMs });
+    this.#socket = platform.openSocket(url, { tenant, tls, socketPath, proxy, timeoutMs });
     this.#socket.onMessage((data) => this.#receive(data));
     this.#socket.onerror = ({ message, error }) => {
       this.hasTimedOut ||= error?.code === "ETIMEDOUT";
@@ -100,10 +103,11 @@ export class Session {
       this.writeControl(connect);
     };
     this.connected = this.#resultOf(connect.id).then(
-      ({ maxMessageBytes, detached = false }) => {
+      ({ maxMessageBytes, clockMs, detached = false }) => {
         if (!maxMessageBytes) throw new QueenError("unavailable", `${this.host} is not a broker`);
         this.#isConnected = true;
         this.isDetached = detached;
+        this.takesRequests = clockMs !== undefined;
         this.#dataFrames.maxMessageBytes = maxMessageBytes;
         if (!owner.holdsProcess) for (const handle of [this.#socket, this.#timer]) handle.unref?.();
       },

@@ -61,6 +61,9 @@ export class Connection {
     return false;
   }
 
+  /** Throws if the broker of a new session cannot do this connection's work. */
+  checkBroker(_session) {}
+
   /** The broker is closing the session, and has not executed the requests that are unanswered. */
   onDrained(_session) {}
 
@@ -163,6 +166,7 @@ export class Connection {
         await session.connected;
         this.#connectDurationMs = performance.now() - startedAt;
         if (!session.acceptsWork) throw new QueenError("unavailable", `${session.host} is stopping`);
+        this.checkBroker(session);
         if (!session.isDetached) return this.#use(session, settings);
         detached[this.brokers.list[this.#index].position] = { session, settings, index: this.#index };
         this.#skipBroker();

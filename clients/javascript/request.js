@@ -3,6 +3,7 @@
 
 import { QueenError, TRANSIENT_CODES, isBrokerError } from "./errors.js";
 import { parseJson, toJson } from "./payloads.js";
+import { platform } from "./platform.js";
 import { Backoff, clampMs } from "./timers.js";
 
 const TIMEOUT_MS = 10_000;
@@ -84,6 +85,7 @@ export class Request {
   /** Not negative until the request has its outcome. */
   index = -1;
   hasSlot = false;
+  hasHadSlot = false;
   /** @type {Failure | null} The error of the last attempt that may have run. */
   #unknown = null;
   /** @type {Failure | null} */
@@ -162,7 +164,7 @@ export class Request {
   /** @param {number} now */
   startAttemptTimer(now) {
     if (this.attemptMs === Infinity) return;
-    const uploadMs = this.payload.length / UPLOAD_BYTES_PER_MS_MIN;
+    const uploadMs = platform.measureText(this.payload) / UPLOAD_BYTES_PER_MS_MIN;
     this.requests.setDeadline(this, Math.min(now + this.attemptMs + this.waitMs + uploadMs, this.endsAt));
   }
 

@@ -1,7 +1,10 @@
 // @ts-check
 // Limits the requests in progress. Each has a *slot*, and the others wait in order.
 
-/** @typedef {import("./request.js").Request} Request */
+/**
+ * @typedef {import("./request.js").Request} Request
+ * @typedef {{ take(): Request | undefined }} Source
+ */
 
 export class RequestLimit {
   #inProgress = 0;
@@ -9,8 +12,8 @@ export class RequestLimit {
   #waiting = new Set();
   // A new iterator would have to skip the deleted requests each time.
   #oldest = this.#waiting.values();
-  /** @type {Request[]} These precede `#waiting`, and the last is the next. */
-  #urgent = [];
+  /** @type {Set<Source>} These precede `#waiting`. */
+  #urgent = new Set();
 
   /** @param {number} max */
   constructor(max) {
@@ -23,9 +26,9 @@ export class RequestLimit {
     else if (!request.holdBack()) this.#start(request);
   }
 
-  /** @param {Request[]} requests Are sent in this order, and before those that wait. */
-  enterFirst(requests) {
-    for (const request of requests.toReversed()) this.#urgent.push(request);
+  /** @param {Source} source Gets the free slots before the requests that wait, until it returns no request. */
+  enterFirst(source) {
+    this.#urgent.add(source);
     this.#startWaiting();
   }
 
@@ -43,18 +46,30 @@ export class RequestLimit {
   }
 
   #startWaiting() {
-    while (this.#inProgress < this.max && (this.#urgent.length || this.#waiting.size)) {
-      const next = /** @type {Request} */ (this.#urgent.pop() ?? this.#oldest.next().value);
-      this.#waiting.delete(next);
+    while (this.#inProgress < this.max && (this.#urgent.size || this.#waiting.size)) {
+      const next = this.#urgent.size ? this.#takeUrgent() : this.#takeOldest();
       // One without enough time is left to its timeout.
-      if (next.index >= 0 && !next.holdBack() && next.hasTimeAfter(0)) this.#start(next);
+      if (next && next.index >= 0 && !next.holdBack() && next.hasTimeAfter(0)) this.#start(next);
     }
+  }
+
+  #takeUrgent() {
+    const [source] = this.#urgent;
+    const request = source.take();
+    if (!request) this.#urgent.delete(source);
+    return request;
+  }
+
+  #takeOldest() {
+    const request = /** @type {Request} */ (this.#oldest.next().value);
+    this.#waiting.delete(request);
+    return request;
   }
 
   /** @param {Request} request */
   #start(request) {
     this.#inProgress++;
-    request.hasSlot = true;
+    request.hasSlot = request.hasHadSlot = true;
     request.send();
   }
 }

@@ -6,7 +6,7 @@ import { Connection } from "./connection.js";
 import { QueenError, copyError } from "./errors.js";
 import { CANCEL_REQUEST, EMPTY_BODY, NEEDS_RECEIPT, RECEIPT, REQUEST, RESPONSE } from "./frames.js";
 import { PushOrder } from "./push_order.js";
-import { Request, isOutage } from "./request.js";
+import { Request, isOutage, isTransient } from "./request.js";
 import { RequestLimit } from "./request_limit.js";
 import { ResponseCache } from "./response_cache.js";
 import { clampMs } from "./timers.js";
@@ -50,13 +50,16 @@ export class RequestConnection extends Connection {
   #awaited = new Set();
   #openedAt = 0;
   #hasSucceeded = false;
+  #inProgress;
 
   /**
    * @param {import("./brokers.js").Brokers} brokers
    * @param {import("./credentials.js").Credentials} credentials
+   * @param {{ items: any[] }} inProgress All requests of the client.
    */
-  constructor(brokers, credentials) {
+  constructor(brokers, credentials, inProgress) {
     super(brokers, credentials, { holdsProcess: false });
+    this.#inProgress = inProgress;
   }
 
   get isReady() {
@@ -92,6 +95,13 @@ export class RequestConnection extends Connection {
     if (this.#hasSucceeded && performance.now() - this.#openedAt < SESSION_TIME_MIN_MS) return;
     session.hasFailed = true;
     session.retire();
+  }
+
+  /** @param {Session} session */
+  checkBroker({ host, takesRequests }) {
+    if (takesRequests) return;
+    const message = `${host} is too old for this library's queues, keys and timers; upgrade the broker`;
+    throw new QueenError("unsupported_version", message, { status: 400 });
   }
 
   onOpened() {
@@ -159,7 +169,10 @@ export class RequestConnection extends Connection {
   /** @param {Error & { isUpgradeRefused?: boolean }} error */
   onAttemptFailed(error) {
     const message = error.isUpgradeRefused ? `${error.message}; ${WEBSOCKET_REMEDY}` : error.message;
-    for (const request of [...this.backlog]) {
+    // A refusal also concerns those that wait for a slot, for their turn or for a repeat.
+    const isUnsent = (/** @type {SessionRequest} */ request) => request.connection === this && !request.session;
+    const requests = isTransient(error) ? [...this.backlog] : this.#inProgress.items.filter(isUnsent);
+    for (const request of requests) {
       if (request.index >= 0) request.continuesAfter(copyError(error, message), 0);
     }
   }

@@ -33,8 +33,8 @@ export class Requests {
    * @param {(error: Error) => void} report
    */
   constructor(brokers, credentials, report) {
-    this.#connection = new RequestConnection(brokers, credentials);
-    this.#renewalConnection = new RequestConnection(brokers, credentials);
+    this.#connection = new RequestConnection(brokers, credentials, this.#all);
+    this.#renewalConnection = new RequestConnection(brokers, credentials, this.#all);
     this.http = new HttpTransport(brokers, credentials);
     this.report = report;
   }

@@ -18,6 +18,7 @@ import { WebSocketServer } from "ws";
 import { FrameWriter, JSON_FLAG, REQUEST, RESPONSE, readFrames } from "../../../clients/javascript/frames.js";
 import { ID_MAX, IdMap } from "../../../clients/javascript/id_map.js";
 import { Client, GapError, Job, QueenError, Transaction } from "../../../clients/javascript/index.js";
+import { SessionRequest } from "../../../clients/javascript/request_session.js";
 
 const [url, secureUrl, certificate, prefix] = process.argv.slice(2);
 const LONG = { timeoutMs: 600_000 };
@@ -48,9 +49,9 @@ async function scriptedBroker(respond, resultOf = () => ({})) {
   new WebSocketServer({ server }).on("connection", (socket) =>
     socket.on("message", (data, isBinary) => {
       if (!isBinary) {
-        const [frame, success] = [JSON.parse(data), { op: "result", status: 200, maxMessageBytes: 1e6 }];
+        const [frame, success] = [JSON.parse(data), { op: "result", status: 200, maxMessageBytes: 1e7 }];
         const fields = resultOf(frame, socket);
-        return fields && socket.send(JSON.stringify([{ id: frame.id, ...success, ...fields }]));
+        return fields && socket.send(JSON.stringify([{ id: frame.id, clockMs: 0, ...success, ...fields }]));
       }
       const writer = new FrameWriter(() => writer.send((bytes) => socket.send(bytes)));
       readFrames(data, (frame) => {
@@ -98,6 +99,75 @@ const checks = {
     await client.ephemeral.push("other", "passes", LONG);
     await Promise.all([...pushes, client.ephemeral.push("limited", 300, LONG)]);
     assert.deepEqual(stored.limited, range(301));
+  },
+
+  async retriesDoNotVisitThePushesThatWait() {
+    const [count, stored, refused] = [3000, [], new Set()];
+    // Each 30th push is refused once, and so are those that follow it before its repeat.
+    const target = await scriptedBroker(({ messages: [{ payload }] }) => {
+      const isRefused = payload !== stored.length || (payload % 30 === 0 && !refused.has(payload));
+      if (!isRefused) return [201, { pushed: stored.push(payload) }];
+      if (payload === stored.length) refused.add(payload);
+      return [429, { code: "rate_limited", error: "slow down" }];
+    });
+    await using client = new Client(target);
+    const { repeatAfter, holdBack } = SessionRequest.prototype;
+    let visitsOfLast = 0;
+    mock.method(SessionRequest.prototype, "repeatAfter", function () {
+      repeatAfter.call(this, 0);
+    });
+    mock.method(SessionRequest.prototype, "holdBack", function () {
+      if (this.payload.includes(`:${count - 1}}`)) visitsOfLast++;
+      return holdBack.call(this);
+    });
+    await Promise.all(range(count).map((number) => client.ephemeral.push("q", number, LONG)));
+    mock.reset();
+    assert.deepEqual(stored, range(count));
+    // It is among the requests in progress at the last five refusals.
+    assert.ok(visitsOfLast <= 12, `${visitsOfLast} visits for ${refused.size} refusals`);
+  },
+
+  async oneRefusalOfTheTokenFailsAllRequestsThatWait() {
+    let attempts = 0;
+    const refusal = { status: 401, code: "unauthorized", error: "invalid token" };
+    const target = await scriptedBroker(assert.fail, () => (++attempts === 1 ? refusal : { ...refusal, code: "late" }));
+    await using client = new Client(target, { token: "invalid" });
+    const pushes = range(3 * REQUESTS_MAX).map((number) => client.ephemeral.push("q", number, LONG));
+    await Promise.all(pushes.map((push) => assert.rejects(push, { code: "unauthorized" })));
+  },
+
+  async brokerWithoutRequestFramesIsSkippedOrNamedForAnUpgrade(_client, queue) {
+    const old = await scriptedBroker(
+      (_body, socket) => socket.close(1007, "a data frame is cut short or has an unknown type"),
+      () => ({ clockMs: undefined }),
+    );
+    await using client = new Client(old);
+    const error = { code: "unsupported_version", message: /^127\.0\.0\.1:\d+ is too old .*; upgrade the broker$/ };
+    await assert.rejects(client.ephemeral.push(queue, 1, LONG), error);
+    await assert.rejects(client.kv.get(prefix, "key", LONG), error);
+    await assert.rejects(client.work(queue, assert.fail, { concurrency: 1 }), error);
+    await client.serve(queue, assert.fail, { concurrency: 1 });
+    await using withBoth = new Client([old, url], { shuffleUrls: false });
+    assert.equal((await withBoth.ephemeral.push(queue, 1, LONG)).pushed, 1);
+  },
+
+  async largeUploadGetsTimeForEachOfItsBytes() {
+    const queues = [];
+    const target = await scriptedBroker(({ items: [{ queue }] }) => {
+      if (queues.push(queue) > 2) return [201, [{ status: "queued" }]];
+    });
+    const client = new Client(target);
+    // Its 9 MB get 140 s, and its 3 million characters would get 47 s.
+    client.push("large", "\u20ac".repeat(3e6), LONG).catch(() => {});
+    const small = client.push("small", 1, LONG);
+    await until(() => queues.length >= 2);
+    const now = performance.now.bind(performance);
+    const clock = mock.method(performance, "now", () => now() + 51_000);
+    await small;
+    await client.push("last", 1, LONG);
+    clock.mock.restore();
+    await client.close({ timeoutMs: 0 });
+    assert.equal(queues.lastIndexOf("large"), 0, "it was resent");
   },
 
   async durablePushesKeepTheirOrderWhenSessionsAreLost() {

@@ -22,7 +22,6 @@ const OUTAGE_CODES = [...UNAVAILABLE_CODES, "outcome_unknown", "too_many_connect
  * @typedef {import("./request_limit.js").RequestLimit} RequestLimit
  * @typedef {object} Options
  * @property {unknown} [body]
- * @property {string} [json] The body, if it is already encoded.
  * @property {Record<string, unknown>} [query]
  * @property {number} [timeoutMs] For all attempts.
  * @property {AbortSignal} [signal]
@@ -114,7 +113,7 @@ export class Request {
     this.options = options;
     this.method = method;
     this.path = query ? withQuery(path, query) : path;
-    this.payload = options.json ?? (body === null ? "" : toJson(body));
+    this.payload = body === null ? "" : toJson(body);
     this.waitMs = clampMs(options.waitMs);
     // A long poll would keep others waiting.
     this.limit = this.waitMs ? null : limit;

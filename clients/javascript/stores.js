@@ -5,7 +5,7 @@ import { QueenError } from "./errors.js";
 import { LockHolder } from "./locks.js";
 import { BOOLEAN, CALL_OPTIONS, COUNT, DURATION, FUNCTION, STRING } from "./options.js";
 import { check, checkNames, checkOptions, segment } from "./options.js";
-import { checkReceived, toJson } from "./payloads.js";
+import { checkReceived } from "./payloads.js";
 import { encodeKv, encodeTtl, incrOptions, keyOptions, versionOptions } from "./transactions.js";
 
 const PUSH_OPTIONS = { partition: STRING, ttlMs: DURATION, ...CALL_OPTIONS };
@@ -74,17 +74,9 @@ export function keyValueStore(requests) {
   };
 }
 
-const encodeMessage = (payload) => `{"payload":${toJson(payload)}}`;
-const encodeMessages = (payloads) => toJson(payloads.map((payload = null) => ({ payload }))).slice(1, -1);
-
-/** Returns the other fields of a push. */
-function encodeDestination(queue, { partition, ttlMs }) {
-  const isPlain = typeof queue === "string" && partition === undefined && ttlMs === undefined;
-  if (isPlain) return `"queue":${JSON.stringify(queue)}`;
-  checkNames({ queue });
-  checkOptions({ partition, ttlMs }, PUSH_OPTIONS);
-  return toJson({ queue, partition, ttlMs: encodeTtl(ttlMs) }).slice(1, -1);
-}
+const toMessage = (payload = null) => ({ payload });
+const oneMessage = (payload) => [toMessage(payload)];
+const manyMessages = (payloads) => payloads.map(toMessage);
 
 export function ephemeralQueues(requests, work) {
   function post(path, body, known, options, canResend = false) {
@@ -92,19 +84,22 @@ export function ephemeralQueues(requests, work) {
     return requests.call("POST", path, { known, body, canResend }, options);
   }
   const read = (path, query, known, options) => requests.call("GET", path, { known, query, canResend: true }, options);
-  /** It builds the body as text and is not `async`, which together save a tenth of its time. */
-  function push(queue, encode, payloads, options = {}) {
+  /** It is not `async`, which saves a promise. */
+  function push(queue, toMessages, payloads, options = {}) {
     try {
-      const json = `{${encodeDestination(queue, options)},"messages":[${encode(payloads)}]}`;
-      return requests.call("POST", "/api/v1/ephemeral/push", { known: PUSH_OPTIONS, json, orderKey: queue }, options);
+      if (typeof queue !== "string") checkNames({ queue });
+      checkOptions(options, PUSH_OPTIONS);
+      const { partition, ttlMs, timeoutMs, signal } = options;
+      const body = { queue, partition, ttlMs: encodeTtl(ttlMs), messages: toMessages(payloads) };
+      return requests.send("POST", "/api/v1/ephemeral/push", { body, timeoutMs, signal, orderKey: queue });
     } catch (error) {
       return Promise.reject(error);
     }
   }
   return {
     work,
-    push: (queue, payload, options) => push(queue, encodeMessage, payload, options),
-    pushMany: (queue, payloads, options) => push(queue, encodeMessages, payloads, options),
+    push: (queue, payload, options) => push(queue, oneMessage, payload, options),
+    pushMany: (queue, payloads, options) => push(queue, manyMessages, payloads, options),
     async pop(queue, options = {}) {
       // A query takes a value of any type as text.
       if ((queue ?? null) === null) throw new TypeError("queue must be a string");

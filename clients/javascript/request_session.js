@@ -9,6 +9,7 @@ import { PushOrder } from "./push_order.js";
 import { Request, isOutage, isTransient } from "./request.js";
 import { RequestLimit } from "./request_limit.js";
 import { ResponseCache } from "./response_cache.js";
+import { SlicedDecoding, needsSlices } from "./sliced_decoding.js";
 import { clampMs } from "./timers.js";
 
 // A burst would otherwise delay the requests of workers, and all of it would have an unknown outcome if the session ended.
@@ -125,7 +126,7 @@ export class RequestConnection extends Connection {
   onDrained(session) {
     session.hasFailed = true;
     session.retire();
-    const requests = requestsOf(session).filter((request) => !WRITE_AND_POP_PATH.test(request.path));
+    const requests = requestsOf(session).filter(({ decoding, path }) => !decoding && !WRITE_AND_POP_PATH.test(path));
     for (const request of requests) request.takeBack();
     const blocked = new Set(requests.filter((request) => request.holdBack()));
     this.backlog = requests.filter((request) => !blocked.has(request)).concat(this.backlog);
@@ -183,6 +184,8 @@ export class SessionRequest extends Request {
   /** @type {Session | null} Set while a broker has the request. */
   session = null;
   id = 0;
+  /** @type {SlicedDecoding | null} Set once a large response has arrived. It can still be given back. */
+  decoding = null;
   #hasReplacedToken = false;
   #sentAt = 0;
   /** Whether this is a pop that has left a session, and waits for the next. */
@@ -253,6 +256,7 @@ export class SessionRequest extends Request {
   onData(frame) {
     const { session } = this;
     if (frame.type !== RESPONSE || !session) return;
+    if (needsSlices(frame)) return this.#decodeLater(session, frame);
     let body;
     try {
       body = this.connection.responses.decode(frame);
@@ -260,17 +264,12 @@ export class SessionRequest extends Request {
       if (error instanceof QueenError) return this.#onError(session, error);
       throw error;
     }
-    if (frame.flags & NEEDS_RECEIPT) this.#confirm(session, body, frame.end - frame.payloadStart);
-    else if (this.waitMs && !session.acceptsWork && performance.now() < this.#waitEndsAt) return this.#move();
-    this.connection.onSuccess(session);
-    this.#detach();
-    this.complete(body);
-    this.connection.onAnswered(this);
+    this.#onBody(session, frame, body);
   }
 
   /** The session has ended, or the request is too large for it. @param {Error} error */
   fail(error) {
-    this.#onError(this.session, copyError(error));
+    if (!this.decoding) this.#onError(this.session, copyError(error));
   }
 
   cancel() {
@@ -299,9 +298,35 @@ export class SessionRequest extends Request {
 
   /** Moves a pop that still waits on a retired session. @param {Session} session */
   leave(session) {
-    if (session !== this.session) return;
+    if (session !== this.session || this.decoding) return;
     this.#sendCancel();
     this.#move();
+  }
+
+  /**
+   * @param {Session} session
+   * @param {any} frame
+   */
+  #decodeLater(session, frame) {
+    const onError = (/** @type {Error} */ { message }) => {
+      this.#sendCancel();
+      this.#onError(session, new QueenError("invalid_reply", `cannot decode the response: ${message}`));
+    };
+    this.decoding = new SlicedDecoding(frame, (body) => this.#onBody(session, frame, body), onError);
+  }
+
+  /**
+   * @param {Session} session
+   * @param {any} frame
+   * @param {any} body
+   */
+  #onBody(session, frame, body) {
+    if (frame.flags & NEEDS_RECEIPT) this.#confirm(session, body, frame.end - frame.payloadStart);
+    else if (this.waitMs && !session.acceptsWork && performance.now() < this.#waitEndsAt) return this.#move();
+    this.connection.onSuccess(session);
+    this.#detach();
+    this.complete(body);
+    this.connection.onAnswered(this);
   }
 
   /**
@@ -360,5 +385,7 @@ export class SessionRequest extends Request {
   #detach() {
     this.session?.forget(this.id);
     this.session = null;
+    this.decoding?.cancel();
+    this.decoding = null;
   }
 }

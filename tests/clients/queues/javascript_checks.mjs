@@ -15,7 +15,14 @@ import { mock } from "node:test";
 import { setTimeout as setRealTimeout } from "node:timers";
 import { setTimeout as sleep } from "node:timers/promises";
 import { WebSocketServer } from "ws";
-import { FrameWriter, JSON_FLAG, REQUEST, RESPONSE, readFrames } from "../../../clients/javascript/frames.js";
+import {
+  FrameWriter,
+  JSON_FLAG,
+  NEEDS_RECEIPT,
+  REQUEST,
+  RESPONSE,
+  readFrames,
+} from "../../../clients/javascript/frames.js";
 import { ID_MAX, IdMap } from "../../../clients/javascript/id_map.js";
 import { Client, GapError, Job, QueenError, Transaction } from "../../../clients/javascript/index.js";
 import { SessionRequest } from "../../../clients/javascript/request_session.js";
@@ -41,7 +48,7 @@ function runBlocking(code) {
 }
 
 /**
- * Returns the URL of a broker whose response to each request is any status and body from `respond(body, socket)`.
+ * Returns the URL of a broker whose response to each request is any status, body and flags from `respond(body, socket)`.
  * `resultOf(frame, socket)` returns further fields for the result of a control frame, or null for no result.
  */
 async function scriptedBroker(respond, resultOf = () => ({})) {
@@ -57,10 +64,10 @@ async function scriptedBroker(respond, resultOf = () => ({})) {
       readFrames(data, (frame) => {
         if (frame.type !== REQUEST || socket.readyState !== socket.OPEN) return;
         socket.lastId = frame.id;
-        const [status, body] = respond(JSON.parse(frame.payloadText() || "null"), socket) ?? [];
+        const [status, body, flags = 0] = respond(JSON.parse(frame.payloadText() || "null"), socket) ?? [];
         if (!status) return;
         writer.write(RESPONSE, frame.id, 0, status, "", {
-          flags: JSON_FLAG,
+          flags: JSON_FLAG | flags,
           headers: "",
           payload: JSON.stringify(body),
         });
@@ -71,7 +78,22 @@ async function scriptedBroker(respond, resultOf = () => ({})) {
   return `http://${await listen(server)}`;
 }
 
+/** Returns a function that lets the decoding of the pop's response continue. */
+async function pauseAfterFirstSlice(pop) {
+  const [paused, realSetImmediate] = [Promise.withResolvers(), setImmediate];
+  const clock = mock.method(performance, "now", Number.bind(null, performance.now()));
+  const turns = mock.method(globalThis, "setImmediate", (callback, pausedAt) => {
+    if (turns.mock.callCount()) paused.resolve(() => callback(pausedAt));
+    else realSetImmediate(callback, pausedAt);
+  });
+  const resume = await Promise.race([paused.promise, pop.then(() => assert.fail("it was decoded in one turn"))]);
+  for (const each of [clock, turns]) each.mock.restore();
+  return resume;
+}
+
 const range = (length) => Array.from({ length }, (_, number) => number);
+/** About 500 KB together, which the library decodes in slices. */
+const LARGE_BATCH = range(500).map((number) => ({ number, text: "\u20ac".repeat(300) }));
 const payloadsAndAttempts = (messages) => messages.map(({ payload, attempts }) => [payload, attempts]);
 
 const checks = {
@@ -295,6 +317,56 @@ const checks = {
       const [{ payload }] = await client.ephemeral.pop(queue, { ...LONG, autoAck: true });
       assert.ok(payload === text, `${text.length} times ${text[0]}`);
     }
+  },
+
+  async largeBatchArrivesIntactWhateverItsPayloadsResemble(client, queue) {
+    const lookalike = { messages: range(2000).map((number) => ({ id: `e:${number}` })), text: '},{"id":"e:' };
+    const large = "x".repeat(300_000);
+    for (const payloads of [LARGE_BATCH, [...LARGE_BATCH, lookalike, 1], [lookalike, large], [large], [large, 1]]) {
+      await client.ephemeral.pushMany(queue, payloads, LONG);
+      const messages = await client.ephemeral.pop(queue, { ...LONG, batch: 1000, autoAck: true });
+      assert.deepEqual(
+        messages.map(({ payload }) => payload),
+        payloads,
+      );
+    }
+    await client.ephemeral.pushMany(queue, LARGE_BATCH, LONG);
+    const body = `{"queue":"${queue}","messages":[{"payload":${2n ** 60n}}]}`;
+    await fetch(`${url}/api/v1/ephemeral/push`, { method: "POST", body });
+    await client.ephemeral.pushMany(queue, LARGE_BATCH, LONG);
+    await assert.rejects(client.ephemeral.pop(queue, { ...LONG, batch: 2000, autoAck: true }), TypeError);
+  },
+
+  async popThatIsAbortedBetweenSlicesReturnsItsMessages(client, queue) {
+    await client.ephemeral.pushMany(queue, LARGE_BATCH, LONG);
+    const [controller, options] = [new AbortController(), { ...LONG, batch: 1000, autoAck: true }];
+    const pop = client.ephemeral.pop(queue, { ...options, signal: controller.signal });
+    const resume = await pauseAfterFirstSlice(pop);
+    controller.abort();
+    resume();
+    await assert.rejects(pop, { name: "AbortError" });
+    await until(async () => (await client.ephemeral.depth(queue, LONG)).pending === LARGE_BATCH.length);
+    const messages = await client.ephemeral.pop(queue, options);
+    assert.deepEqual(
+      payloadsAndAttempts(messages),
+      LARGE_BATCH.map((payload) => [payload, 1]),
+    );
+  },
+
+  async popKeepsItsMessagesIfItsSessionIsDrainedBetweenSlices() {
+    const [messages, sockets] = [LARGE_BATCH.map((payload) => ({ id: "e:1", payload })), []];
+    const target = await scriptedBroker((_body, socket) =>
+      sockets.push(socket) === 1 ? [200, { queue: "q", messages }, NEEDS_RECEIPT] : [200, { messages: [] }],
+    );
+    await using client = new Client(target);
+    const pop = client.ephemeral.pop("q", LONG);
+    const resume = await pauseAfterFirstSlice(pop);
+    sockets[0].send('[{"op":"drained"}]');
+    sockets[0].close(1008);
+    await once(sockets[0], "close");
+    await client.ephemeral.depth("q", LONG);
+    resume();
+    assert.deepEqual(await pop, messages);
   },
 
   async messageStaysDeliveredIfItsProcessEndsBeforeTheReceipt(client, queue) {

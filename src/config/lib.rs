@@ -70,6 +70,8 @@ pub struct Config {
 pub struct ServerConfig {
     pub port: u16,
     pub bind_addr: IpAddr,
+    /// The absolute path of the Unix socket.
+    pub socket: Option<PathBuf>,
     pub ready_file: Option<PathBuf>,
     /// The `host:port` at which other brokers reach this one.
     pub advertise_addr: Option<String>,

@@ -115,6 +115,7 @@ impl Loader {
         ServerConfig {
             port: server.port as u16,
             bind_addr: server.bind_addr,
+            socket: server.socket.clone(),
             ready_file: server.ready_file.clone(),
             advertise_addr: server.advertise_addr.clone(),
             tls: tls.map(|(chain, key)| CertificateFiles { chain, key }),

@@ -86,6 +86,10 @@ pub(super) struct ServerArgs {
     #[arg(long, env = "QUEEN_BIND_ADDR", default_value = "127.0.0.1")]
     #[arg(value_parser = ip_address)]
     pub bind_addr: IpAddr,
+    /// Unix socket to listen on beside the port, without TLS. Only the broker's user and group may
+    /// connect to it.
+    #[arg(long, env = "QUEEN_SOCKET", value_parser = socket_path)]
+    pub socket: Option<PathBuf>,
     /// File to which the broker writes its URL once it accepts connections.
     #[arg(long, env = "QUEEN_READY_FILE")]
     pub ready_file: Option<PathBuf>,
@@ -527,6 +531,15 @@ fn switch(text: &str) -> Result<bool, &'static str> {
 
 fn ip_address(text: &str) -> Result<IpAddr, &'static str> {
     text.parse().map_err(|_| "an IPv4 or IPv6 address")
+}
+
+/// `sun_path` has 108 bytes, including the terminator.
+fn socket_path(text: &str) -> Result<PathBuf, &'static str> {
+    let name = text.rsplit('/').next().unwrap_or_default();
+    let is_valid = text.starts_with('/') && text.len() <= 107 && !["", ".", ".."].contains(&name);
+    is_valid
+        .then(|| text.into())
+        .ok_or("an absolute file path of at most 107 bytes, such as /run/queen/queen.sock")
 }
 
 fn host_and_port(text: &str) -> Result<String, &'static str> {

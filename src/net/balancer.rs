@@ -1,18 +1,21 @@
 //! Assigns each new connection to the core that has the fewest.
 //!
 //! The kernel chooses a core's listener by a hash, which is uneven for a small number of
-//! connections. The accepting core therefore passes the socket on, before reading from it, if
-//! another core has fewer connections. A connection never moves after that.
+//! connections, and only one core listens on the Unix socket. The accepting core therefore passes
+//! the socket on, before reading from it, if another core has fewer connections. A connection never
+//! moves after that.
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 
+use socket2::Socket;
+
 use super::shared_limit::{ConnectionCount, Counted, SharedLimit};
 use queen_runtime::Notifier;
+use queen_types::ClientAddress;
 
 /// Connections that may wait for one core. This keeps a stalled core with few connections from
 /// attracting all new ones.
@@ -24,13 +27,13 @@ pub(super) struct SocketCharge {
     _total: Counted,
     pub(super) load: Counted,
     /// Kept from accept(2), because the socket no longer reports it after a reset.
-    pub(super) peer: SocketAddr,
+    pub(super) peer: ClientAddress,
 }
 
 /// A connection that is within the limit and has not been read from.
 #[derive(Debug)]
 pub(super) struct Accepted {
-    pub(super) socket: TcpStream,
+    pub(super) socket: Socket,
     pub(super) socket_charge: SocketCharge,
 }
 
@@ -39,7 +42,7 @@ pub(super) enum Assignment {
     Local(Accepted),
     /// The connection is in another core's inbox.
     Remote,
-    OverLimit(TcpStream),
+    OverLimit(Socket),
 }
 
 #[derive(Debug, Default)]
@@ -121,8 +124,8 @@ impl Balancer {
     /// Chooses the core for a connection that this core has accepted.
     pub(super) fn assign(
         &self,
-        socket: TcpStream,
-        peer: SocketAddr,
+        socket: Socket,
+        peer: ClientAddress,
         open_max: usize,
     ) -> Assignment {
         let Some(total) = self.total.acquire(open_max) else {
@@ -190,7 +193,7 @@ mod tests {
 
     fn assign(balancer: &Balancer, max_connections: usize) -> Assignment {
         let socket = OwnedFd::from(UnixStream::pair().unwrap().0);
-        balancer.assign(socket.into(), ([127, 0, 0, 1], 1).into(), max_connections)
+        balancer.assign(socket.into(), ClientAddress::Unix { pid: 1, uid: 0 }, max_connections)
     }
 
     fn loads(balancer: &Balancer) -> Vec<usize> {

@@ -1,25 +1,29 @@
 //! Binds the listening sockets and runs the per-core accept loop.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
+use nix::sys::socket::{getsockopt, sockopt};
+use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};
 
 use super::HttpService;
 use super::balancer::{Accepted, Assignment, Balancer};
 use super::limit::{ConnectionLimit, RESERVED_CONNECTIONS};
 use super::registry::Connections;
-use queen_runtime::{self as runtime, Listener, Stream, WakeReceiver};
+use super::unix_socket::UnixSocket;
+use queen_runtime::{self as runtime, Listener, Notify, Stream, WakeReceiver};
 use queen_tls::ServerTls;
+use queen_types::ClientAddress;
 
-/// How long startup waits for a port that is in use.
-const PORT_RELEASE_MS: u64 = 2_000;
+/// How long startup waits for a port or a Unix socket that is in use.
+const RELEASE_MS: u64 = 2_000;
 
 /// Interval between attempts to assign a connection while evictions are making room for it.
 const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -46,6 +50,14 @@ pub enum ListenError {
     /// For example, missing privileges or a non-local address.
     #[error("cannot listen on {address}: {source}")]
     Other { address: SocketAddr, source: io::Error },
+    #[error(
+        "cannot listen on {path}: it is in use; stop the process that `ss -lxp` shows, or change \
+         QUEEN_SOCKET"
+    )]
+    SocketInUse { path: PathBuf },
+    /// For example, a missing directory or another kind of file at the path.
+    #[error("cannot listen on {path} (QUEEN_SOCKET): {source}")]
+    Socket { path: PathBuf, source: io::Error },
 }
 
 /// Checks that `address` is free, without reserving it.
@@ -53,7 +65,8 @@ pub enum ListenError {
 /// # Errors
 /// The address is in use or cannot be bound.
 pub fn probe(address: SocketAddr) -> Result<(), ListenError> {
-    wait_for_port(address, || socket(address)?.bind(&address.into()))
+    let attempt = || socket(address)?.bind(&address.into());
+    retry_while_in_use(attempt).map_err(|source| listen_error(address, source))
 }
 
 /// Creates `count` non-blocking listeners on one port, so that each core can have its own.
@@ -69,7 +82,7 @@ pub fn bind(
     count: u16,
 ) -> Result<Vec<TcpListener>, ListenError> {
     let backlog = i32::try_from(backlog).unwrap_or(i32::MAX);
-    wait_for_port(address, || {
+    retry_while_in_use(|| {
         let mut local = SockAddr::from(address);
         let mut listeners = Vec::new();
         for index in 0..count {
@@ -87,20 +100,18 @@ pub fn bind(
         }
         Ok(listeners)
     })
+    .map_err(|source| listen_error(address, source))
 }
 
-/// Repeats `attempt` for up to `PORT_RELEASE_MS` while the port is in use:
+/// Repeats `attempt` for up to `RELEASE_MS` while the address is in use:
 /// the kernel tears down the io_uring of a killed process, and with it the listening socket,
 /// asynchronously.
-fn wait_for_port<T>(
-    address: SocketAddr,
-    attempt: impl Fn() -> io::Result<T>,
-) -> Result<T, ListenError> {
-    let deadline = Instant::now() + Duration::from_millis(PORT_RELEASE_MS);
+pub(super) fn retry_while_in_use<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    let deadline = Instant::now() + Duration::from_millis(RELEASE_MS);
     loop {
-        match attempt().map_err(|source| listen_error(address, source)) {
-            Err(ListenError::InUse { .. }) if Instant::now() < deadline => {
-                #[expect(clippy::disallowed_methods, reason = "polls for the port at startup")]
+        match attempt() {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
+                #[expect(clippy::disallowed_methods, reason = "polls for the address at startup")]
                 std::thread::sleep(Duration::from_millis(10));
             }
             result => return result,
@@ -122,25 +133,41 @@ fn listen_error(address: SocketAddr, source: io::Error) -> ListenError {
     ListenError::Other { address, source }
 }
 
+/// The listening sockets of one core.
+#[derive(Debug)]
+pub struct Listeners {
+    pub tcp: TcpListener,
+    /// Only one core has it. Unix sockets have no `SO_REUSEPORT`, so each connection would wake all
+    /// the cores that listen.
+    pub unix: Option<UnixSocket>,
+}
+
 /// Spawns the tasks that accept this core's connections and receive those from other cores. After
 /// [`Connections::stop`] they empty their queues and exit. Call at most once per registry.
+/// `tls` applies only to TCP connections.
 ///
 /// # Errors
 /// A socket cannot be registered with the runtime.
 pub fn listen<S: HttpService>(
-    socket: TcpListener,
+    Listeners { tcp, unix }: Listeners,
     connections: &Connections<S>,
     (balancer, inbox_socket): (Balancer, UnixStream),
     tls: Option<Arc<ServerTls>>,
 ) -> io::Result<()> {
-    let listener = Listener::from_std(socket)?;
+    let listener = Listener::new(tcp.into())?;
     let inbox_signal = WakeReceiver::new(inbox_socket)?;
     let limit = ConnectionLimit::new(balancer, connections.settings().max_connections);
-    let acceptor = Rc::new(Acceptor { connections: connections.clone(), limit, tls });
+    let unix_stop_signal = Notify::new();
+    let acceptor =
+        Rc::new(Acceptor { connections: connections.clone(), limit, tls, unix_stop_signal });
+    if let Some(socket) = unix {
+        listen_on_unix_socket(socket, Rc::clone(&acceptor))?;
+    }
     let receiver = Rc::clone(&acceptor);
     connections.core.add_aux_tasks(2);
     runtime::spawn(async move {
-        acceptor.accept_until_stop(&listener).await;
+        acceptor.accept_until_stop(&listener, &acceptor.connections.core.stop_signal).await;
+        acceptor.unix_stop_signal.notify();
         acceptor.limit.balancer.close_inbox();
         // An error ends the attempt to empty the accept queue.
         let _ = acceptor.accept_queued(&listener).await;
@@ -154,19 +181,39 @@ pub fn listen<S: HttpService>(
     Ok(())
 }
 
+/// This has a task of its own, so that a flood of TCP connections cannot starve it.
+fn listen_on_unix_socket<S: HttpService>(
+    socket: UnixSocket,
+    acceptor: Rc<Acceptor<S>>,
+) -> io::Result<()> {
+    let listener = Listener::new(socket.try_clone()?)?;
+    acceptor.connections.core.add_aux_tasks(1);
+    runtime::spawn(async move {
+        acceptor.accept_until_stop(&listener, &acceptor.unix_stop_signal).await;
+        // Removes the file first, so that no connection is queued after the last accept.
+        drop(socket);
+        let _ = acceptor.accept_queued(&listener).await;
+        listener.close();
+        acceptor.connections.core.add_aux_tasks(-1);
+    });
+    Ok(())
+}
+
 struct Acceptor<S: HttpService> {
     connections: Connections<S>,
     limit: Rc<ConnectionLimit>,
     tls: Option<Arc<ServerTls>>,
+    /// Repeats the registry's stop signal, which can have only one waiter.
+    unix_stop_signal: Notify,
 }
 
 impl<S: HttpService> Acceptor<S> {
-    async fn accept_until_stop(&self, listener: &Listener) {
+    async fn accept_until_stop(&self, listener: &Listener, stop_signal: &Notify) {
         let mut failing = false;
         while self.connections.core.is_listening.get() {
             let readable = {
                 let readable = pin!(listener.readable());
-                self.connections.core.stop_signal.unless_notified(readable).await.unwrap_or(Ok(()))
+                stop_signal.unless_notified(readable).await.unwrap_or(Ok(()))
             };
             let result = match readable {
                 Ok(()) => self.accept_queued(listener).await,
@@ -187,7 +234,8 @@ impl<S: HttpService> Acceptor<S> {
     async fn accept_queued(&self, listener: &Listener) -> io::Result<()> {
         loop {
             match listener.accept() {
-                Ok(Some((socket, peer))) => {
+                Ok(Some((socket, address))) => {
+                    let peer = client_address(&socket, &address)?;
                     if !self.assign(socket, peer).await {
                         return Ok(());
                     }
@@ -230,10 +278,13 @@ impl<S: HttpService> Acceptor<S> {
 
     /// Waits for room, and passes the connection to a core. Returns `false` if there is no room and
     /// the listener is closing.
-    async fn assign(&self, mut socket: TcpStream, peer: SocketAddr) -> bool {
+    async fn assign(&self, mut socket: Socket, peer: ClientAddress) -> bool {
         let settings = self.connections.settings();
         // Fails only if the connection is already dead, which the first read reports.
-        let _ = set_options(&socket, settings.socket_buffer_bytes);
+        let _ = match peer {
+            ClientAddress::Tcp(_) => set_tcp_options(&socket, settings.socket_buffer_bytes),
+            ClientAddress::Unix { .. } => set_unix_options(&socket, settings.socket_buffer_bytes),
+        };
         let open_max = settings.max_connections + RESERVED_CONNECTIONS;
         loop {
             socket = match self.limit.balancer.assign(socket, peer, open_max) {
@@ -253,16 +304,16 @@ impl<S: HttpService> Acceptor<S> {
     }
 
     fn serve(&self, Accepted { socket, socket_charge }: Accepted) {
-        if let Ok(stream) = self.stream(socket) {
+        if let Ok(stream) = self.stream(socket, socket_charge.peer) {
             self.connections.serve(stream, socket_charge, Rc::clone(&self.limit));
         }
     }
 
-    fn stream(&self, socket: TcpStream) -> io::Result<Stream> {
-        let stream = Stream::from_std(socket)?;
-        Ok(match &self.tls {
-            Some(tls) => stream.with_tls(tls.session()?.into()),
-            None => stream,
+    fn stream(&self, socket: Socket, peer: ClientAddress) -> io::Result<Stream> {
+        let stream = Stream::from_std(socket.into())?;
+        Ok(match (&self.tls, peer) {
+            (Some(tls), ClientAddress::Tcp(_)) => stream.with_tls(tls.session()?.into()),
+            _ => stream,
         })
     }
 }
@@ -281,9 +332,27 @@ fn is_connection_error(error: &io::Error) -> bool {
     )
 }
 
-fn set_options(socket: &TcpStream, buffer_bytes: Option<u32>) -> io::Result<()> {
-    socket.set_nodelay(true)?;
-    let socket = SockRef::from(socket);
+fn client_address(socket: &Socket, address: &SockAddr) -> io::Result<ClientAddress> {
+    if let Some(address) = address.as_socket() {
+        return Ok(address.into());
+    }
+    let process = getsockopt(socket, sockopt::PeerCredentials)?;
+    Ok(ClientAddress::Unix { pid: process.pid(), uid: process.uid() })
+}
+
+/// No keepalive is needed, because the kernel reports the end of a local client. Unread input counts
+/// towards the client's own send buffer.
+fn set_unix_options(socket: &Socket, buffer_bytes: Option<u32>) -> io::Result<()> {
+    if let Some(bytes) = buffer_bytes {
+        // The kernel doubles this.
+        socket.set_send_buffer_size(bytes as usize / 2)?;
+    }
+    // See `bind`. A Unix connection does not inherit this from its listener.
+    socket.set_out_of_band_inline(true)
+}
+
+fn set_tcp_options(socket: &Socket, buffer_bytes: Option<u32>) -> io::Result<()> {
+    socket.set_tcp_nodelay(true)?;
     if let Some(bytes) = buffer_bytes {
         socket.set_recv_buffer_size(bytes as usize)?;
         socket.set_tcp_notsent_lowat(bytes)?;
@@ -296,6 +365,7 @@ fn set_options(socket: &TcpStream, buffer_bytes: Option<u32>) -> io::Result<()> 
 #[cfg(test)]
 mod tests {
     use std::assert_matches;
+    use std::net::TcpStream;
 
     use super::*;
 

@@ -3,7 +3,6 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -24,7 +23,9 @@ use super::{AdmissionPolicy, ConnectionBudget, HttpService, Settings};
 use queen_http::{FieldSlots, Head, ResponseStyle};
 use queen_runtime::{self as runtime, HangupWatcher, Notify, PeerState, Stream, TurnQueue};
 use queen_types::limits;
-use queen_types::{BufferBudgets, BufferCharge, MonoTime, RequestId, RequestTag, TenantId};
+use queen_types::{
+    BufferBudgets, BufferCharge, ClientAddress, MonoTime, RequestId, RequestTag, TenantId,
+};
 
 /// How long shutdown waits for the first request of a new connection.
 const DRAIN_FIRST_REQUEST_MS: u64 = 250;
@@ -163,7 +164,7 @@ impl<S: HttpService> Connections<S> {
     }
 
     /// The address of a request's client, until its connection is closed or upgraded.
-    pub fn peer_address(&self, request_id: RequestId) -> Option<SocketAddr> {
+    pub fn client_address(&self, request_id: RequestId) -> Option<ClientAddress> {
         Some(self.handle_for(request_id)?.socket_charge.borrow().as_ref()?.peer)
     }
 

@@ -181,8 +181,8 @@ impl Readiness {
         });
         match received.await {
             Ok(_) => Ok(()),
-            // A listening socket. glommio waits for readiness only before the first read.
-            Err(error) if error.kind() == io::ErrorKind::NotConnected => {
+            // A listening TCP or Unix socket. glommio waits for readiness only before the first read.
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::EINVAL)) => {
                 self.needs_rearm.set(true);
                 Ok(())
             }

@@ -1,16 +1,15 @@
-//! A listening TCP socket registered with the runtime.
+//! A listening TCP or Unix socket registered with the runtime.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener, TcpStream};
 
-use socket2::SockRef;
+use socket2::{SockAddr, Socket};
 
 use super::readiness::Readiness;
 
 /// A non-blocking listening socket: wait until it is readable, then accept without waiting.
 #[derive(Debug)]
 pub struct Listener {
-    socket: TcpListener,
+    socket: Socket,
     readiness: Readiness,
 }
 
@@ -19,7 +18,7 @@ impl Listener {
     ///
     /// # Errors
     /// The descriptor cannot be duplicated or registered.
-    pub fn from_std(socket: TcpListener) -> io::Result<Listener> {
+    pub fn new(socket: Socket) -> io::Result<Listener> {
         socket.set_nonblocking(true)?;
         let readiness = Readiness::new(socket.try_clone()?.into())?;
         Ok(Listener { socket, readiness })
@@ -31,7 +30,7 @@ impl Listener {
     }
 
     /// Accepts a queued connection without blocking. Returns `None` if the queue is empty.
-    pub fn accept(&self) -> io::Result<Option<(TcpStream, SocketAddr)>> {
+    pub fn accept(&self) -> io::Result<Option<(Socket, SockAddr)>> {
         match self.socket.accept() {
             Ok(accepted) => Ok(Some(accepted)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
@@ -42,6 +41,6 @@ impl Listener {
     /// Stops listening immediately.
     pub fn close(self) {
         // The runtime may defer close(2), whereas shutdown(2) takes effect at once.
-        let _ = SockRef::from(&self.socket).shutdown(std::net::Shutdown::Both);
+        let _ = self.socket.shutdown(std::net::Shutdown::Both);
     }
 }

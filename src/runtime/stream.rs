@@ -1,4 +1,6 @@
-//! A TCP stream with owned-buffer reads and writes on any driver.
+//! A TCP or Unix stream with owned-buffer reads and writes on any driver.
+//!
+//! The drivers' TCP types serve both, because they only send, receive and poll on the descriptor.
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
@@ -22,7 +24,7 @@ use super::tls::TlsStream;
 /// every part, so later waits are cancelled.
 const ABANDONED_POLLS_MAX: u8 = 16;
 
-/// A connected TCP socket, with or without TLS. Only one read or write may be in flight; shutdown
+/// A connected socket, with or without TLS. Only one read or write may be in flight; shutdown
 /// and socket options are allowed at any time.
 #[derive(Debug)]
 pub struct Stream {
@@ -72,7 +74,7 @@ impl Stream {
         Stream { socket: Socket::Tls(Box::new(tls)), descriptor, abandoned_polls: Cell::new(0) }
     }
 
-    /// `None` if the connection has been reset.
+    /// `None` for a Unix socket, or if the connection has been reset.
     pub fn peer_address(&self) -> Option<SocketAddr> {
         SockRef::from(self).peer_addr().ok()?.as_socket()
     }
@@ -278,7 +280,8 @@ impl Stream {
         self.shutdown(Shutdown::Both);
     }
 
-    /// Like [`Self::shutdown_both`], but also makes close send RST and discard unsent data.
+    /// Like [`Self::shutdown_both`], but also makes close send RST and discard unsent data. A Unix
+    /// socket has no unsent data: the peer can still read all that was written.
     pub fn abort(&self) {
         let _ = SockRef::from(self).set_linger(Some(std::time::Duration::ZERO));
         self.shutdown_both();

@@ -173,11 +173,11 @@ impl BrokerBuilder {
     }
 
     pub fn spawn_on(&self, port: u16) -> Broker {
-        self.spawn_in(port, Arc::new(TempDataDir::new()))
+        self.spawn_in(port, Arc::new(TempDir::new()))
     }
 
     /// Uses `dir` as the data directory unless `QUEEN_DATA_DIR` is set.
-    fn spawn_in(&self, port: u16, dir: Arc<TempDataDir>) -> Broker {
+    fn spawn_in(&self, port: u16, dir: Arc<TempDir>) -> Broker {
         raise_file_limit();
         super::tls::register(port, self.settings.contains_key("QUEEN_TLS_CERT"));
         let mut command = match &self.account {
@@ -223,19 +223,19 @@ impl BrokerBuilder {
     }
 }
 
-/// A temporary data directory, so that test brokers do not share the default one with its lock and
-/// spool. The broker creates it; it is removed when the last `Broker` using it is dropped.
+/// The path of a directory that does not exist yet, and is removed when this is dropped. Each test
+/// broker has one for its data, so that they do not share the default one with its lock and spool.
 #[derive(Debug)]
-struct TempDataDir(PathBuf);
+pub(crate) struct TempDir(pub(crate) PathBuf);
 
-impl TempDataDir {
-    fn new() -> TempDataDir {
+impl TempDir {
+    pub(crate) fn new() -> TempDir {
         let name = format!("queen-test-{}", uuid::Uuid::new_v4());
-        TempDataDir(std::env::temp_dir().join(name))
+        TempDir(std::env::temp_dir().join(name))
     }
 }
 
-impl Drop for TempDataDir {
+impl Drop for TempDir {
     fn drop(&mut self) {
         match std::fs::remove_dir_all(&self.0) {
             Err(err) if err.kind() != ErrorKind::NotFound => {
@@ -290,7 +290,7 @@ pub struct Broker {
     /// Threads that read stdout and stderr until EOF.
     collectors: [JoinHandle<()>; 2],
     builder: BrokerBuilder,
-    dir: Arc<TempDataDir>,
+    dir: Arc<TempDir>,
     cores: Arc<CorePool>,
     next_core: AtomicUsize,
 }

@@ -2,6 +2,9 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use queen_runtime::BlockingStream;
@@ -82,7 +85,7 @@ impl Response {
 /// A single connection. `request` reconnects after a `Connection: close` response.
 #[derive(Debug)]
 pub struct Client {
-    address: SocketAddr,
+    address: Address,
     stream: BlockingStream,
     received: Vec<u8>,
     closing: bool,
@@ -97,9 +100,18 @@ impl Client {
     }
 
     pub fn try_connect(address: SocketAddr) -> io::Result<Client> {
+        Client::open(Address::Tcp(address))
+    }
+
+    /// [`Self::stream`] then has the Unix socket's descriptor. Such a client cannot be reset.
+    pub fn try_connect_unix(path: &Path) -> io::Result<Client> {
+        Client::open(Address::Unix(path.to_owned()))
+    }
+
+    fn open(address: Address) -> io::Result<Client> {
         Ok(Client {
+            stream: address.open()?,
             address,
-            stream: open(address)?,
             received: Vec::new(),
             closing: false,
             extra_headers: String::new(),
@@ -123,7 +135,8 @@ impl Client {
     pub fn request_bytes(&self, method: &str, target: &str, body: Option<&[u8]>) -> Vec<u8> {
         let mut bytes = format!(
             "{method} {target} HTTP/1.1\r\nhost: {}\r\n{}",
-            self.address, self.extra_headers
+            self.address.host(),
+            self.extra_headers
         );
         if let Some(body) = body {
             bytes.push_str(&format!(
@@ -156,7 +169,7 @@ impl Client {
     #[track_caller]
     pub fn request(&mut self, method: &str, target: &str, body: Option<&[u8]>) -> Response {
         if self.closing {
-            self.stream = open(self.address).expect("the broker accepts connections");
+            self.stream = self.address.open().expect("the broker accepts connections");
             self.received.clear();
             self.closing = false;
         }
@@ -369,10 +382,31 @@ pub fn uninterrupted(mut read: impl FnMut() -> io::Result<usize>) -> io::Result<
     }
 }
 
-fn open(address: SocketAddr) -> io::Result<BlockingStream> {
-    let stream = TcpStream::connect(address)?;
-    stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(IO_TIMEOUT))?;
-    stream.set_write_timeout(Some(IO_TIMEOUT))?;
-    Ok(BlockingStream { socket: stream, tls: super::tls::session(address) })
+#[derive(Debug)]
+enum Address {
+    Tcp(SocketAddr),
+    Unix(PathBuf),
+}
+
+impl Address {
+    fn host(&self) -> String {
+        match self {
+            Address::Tcp(address) => address.to_string(),
+            Address::Unix(_) => "localhost".to_owned(),
+        }
+    }
+
+    fn open(&self) -> io::Result<BlockingStream> {
+        let (socket, tls) = match self {
+            Address::Tcp(address) => {
+                let socket = TcpStream::connect(address)?;
+                socket.set_nodelay(true)?;
+                (socket, super::tls::session(*address))
+            }
+            Address::Unix(path) => (OwnedFd::from(UnixStream::connect(path)?).into(), None),
+        };
+        socket.set_read_timeout(Some(IO_TIMEOUT))?;
+        socket.set_write_timeout(Some(IO_TIMEOUT))?;
+        Ok(BlockingStream { socket, tls })
+    }
 }

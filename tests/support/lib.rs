@@ -19,6 +19,7 @@ pub mod restart;
 pub mod server;
 pub mod session;
 pub mod setup;
+mod socket;
 mod syscalls;
 mod threads;
 pub mod tls;
@@ -35,6 +36,7 @@ pub use queue::{Message, Queue, unique};
 pub use server::{Database, Server};
 pub use session::Session;
 pub use setup::{Driver, Setup, each_builder, each_setup};
+pub use socket::SocketPath;
 pub use threads::Hold;
 
 /// The directory of the running test's Cargo profile, such as `target/debug`.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{CLOSE_TICKS, CloseReason, WebSocket};
-use queen_runtime as runtime;
+use queen_runtime::{self as runtime, PeerState};
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{UserAccount, UserCharge, UserResource};
 
@@ -54,7 +54,7 @@ impl<D> WebSocket<D> {
     /// which a closed socket responds with a reset.
     pub async fn wait_for_rate(&self) -> bool {
         while self.is_over_rate() {
-            if self.is_closing() || self.peer_address().is_none() {
+            if self.is_closing() || self.is_disconnected() {
                 return false;
             }
             self.excuse_silence();
@@ -66,10 +66,14 @@ impl<D> WebSocket<D> {
     /// Gives a client whose input is not being read the time to receive the close frame.
     pub(super) async fn wait_for_close(&self) {
         while self.closing_ticks.get().is_some_and(|ticks| ticks < CLOSE_TICKS)
-            && self.peer_address().is_some()
+            && !self.is_disconnected()
         {
             runtime::sleep(PAUSE_INTERVAL).await;
         }
+    }
+
+    fn is_disconnected(&self) -> bool {
+        self.stream.peer_state() == PeerState::Disconnected
     }
 
     /// Charges an end user for `bytes` of decoded input that is about to wait.

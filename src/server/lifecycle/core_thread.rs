@@ -2,7 +2,6 @@
 //! receive frames from the mesh (the channels between threads), and drains requests at shutdown.
 
 use std::io;
-use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -12,7 +11,7 @@ use crate::request::event_loop::{run_mesh, run_timer};
 use crate::request::handler::{HandlerParts, RequestHandler};
 use crate::request::offload::OffloadThreads;
 use crate::status::Database;
-use queen_net::listener::listen;
+use queen_net::listener::{Listeners, listen};
 use queen_net::{Balancer, Connections, Settings};
 use queen_runtime::{self as runtime, IoChoice, RuntimeError, WakeReader, WakeReceiver};
 use queen_tls::ServerTls;
@@ -23,8 +22,7 @@ pub(crate) struct CoreParts {
     pub(crate) io: IoChoice,
     /// The CPU to pin the thread to, if any.
     pub(crate) pin: Option<usize>,
-    /// This core's `SO_REUSEPORT` listener.
-    pub(crate) socket: TcpListener,
+    pub(crate) listeners: Listeners,
     /// Becomes readable or is closed at the stop signal.
     pub(crate) stop: UnixStream,
     pub(crate) settings: Settings,
@@ -78,7 +76,7 @@ async fn serve(
     let CoreParts {
         io: _,
         pin: _,
-        socket,
+        listeners,
         stop,
         settings,
         budgets,
@@ -93,7 +91,7 @@ async fn serve(
     let connections = Connections::new(handler.core_id, settings, budgets, |connections| {
         RequestHandler::new(handler, offload, connections)
     });
-    listen(socket, &connections, balancer, tls)?;
+    listen(listeners, &connections, balancer, tls)?;
     if connections.service().status.get().database != Database::Off {
         connections
             .service()

@@ -39,8 +39,8 @@ impl Fatal {
     pub(crate) const fn exit_code(&self) -> i32 {
         match self {
             Fatal::Configuration { .. } => 78,
-            Fatal::Listen(ListenError::InUse { .. }) => 69,
-            Fatal::Listen(ListenError::Other { .. }) => 68,
+            Fatal::Listen(ListenError::InUse { .. } | ListenError::SocketInUse { .. }) => 69,
+            Fatal::Listen(ListenError::Other { .. } | ListenError::Socket { .. }) => 68,
             Fatal::DriverUnavailable { .. } => 72,
             Fatal::System { .. } => 71,
             Fatal::EmbeddedPostgres { .. } => 73,

@@ -3,7 +3,6 @@
 //! Only the broker that has the client's connection does so, wherever the request is executed.
 
 use std::cell::RefCell;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
@@ -11,7 +10,7 @@ use hashbrown::HashMap;
 use crate::routing::route::Route;
 use queen_api::Request;
 use queen_types::limits::UNBUDGETED_BYTES;
-use queen_types::{RequestId, TenantId};
+use queen_types::{ClientAddress, RequestId, TenantId};
 
 /// The administrative requests of one core that have no result yet.
 #[derive(Default)]
@@ -22,7 +21,7 @@ pub(super) struct AuditLog {
 struct Change {
     subject: Option<Arc<str>>,
     tenant: TenantId,
-    address: Option<SocketAddr>,
+    address: Option<ClientAddress>,
     request: String,
     /// Names the queue or the new setting on many routes.
     body: String,
@@ -35,7 +34,7 @@ impl AuditLog {
         request_id: RequestId,
         route: &Route,
         request: &Request<'_>,
-        address: Option<SocketAddr>,
+        address: Option<ClientAddress>,
     ) {
         let (path, query) = (bounded_text(request.raw_path), bounded_text(request.raw_query));
         let separator = if query.is_empty() { "" } else { "?" };

@@ -80,7 +80,8 @@ impl Server {
                 });
                 let balancer = Balancer::for_cores(1).unwrap().remove(0);
                 let count = balancer.0.total();
-                listener::listen(socket, &connections, balancer, None).unwrap();
+                let listeners = listener::Listeners { tcp: socket, unix: None };
+                listener::listen(listeners, &connections, balancer, None).unwrap();
                 let control = WakeReceiver::new(control_peer).unwrap();
                 ready.send(Ok(())).unwrap();
                 // A byte requests a snapshot of the log; EOF starts shutdown.

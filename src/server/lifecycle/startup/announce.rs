@@ -18,7 +18,9 @@ pub(super) fn ready(config: &Config, address: SocketAddr) -> io::Result<()> {
     if let Some(path) = &config.server.ready_file {
         fs::write(path, format!("{}\n", dashboard.trim_end_matches('/')))?;
     }
-    tracing::info!(%address, version = env!("CARGO_PKG_VERSION"), %dashboard, "queen is listening");
+    let socket = config.server.socket.as_deref().and_then(Path::to_str);
+    let version = env!("CARGO_PKG_VERSION");
+    tracing::info!(%address, socket, version, %dashboard, "queen is listening");
     // Otherwise the commands would need a token, a tenant or a trusted certificate.
     if config.jwt.is_none() && !config.tenancy.header && config.server.tls.is_none() {
         let commands = first_call(&program(), dashboard.trim_end_matches('/'));

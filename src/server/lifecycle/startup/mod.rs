@@ -11,7 +11,7 @@ mod tls;
 pub use database::{connect_options, embedded_config, has_postgres};
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +33,7 @@ use crate::{EngineHandle, ShardCore, Status};
 use queen_auth::{KeyStore, OriginPolicy, TokenVerifier};
 use queen_channel::{self as channel, MeshEndpoint};
 use queen_cluster::Cluster;
-use queen_config::{Config, DatabaseChoice, IMPLICIT_JWT_HINT, JwtConfig, JwtKeys};
+use queen_config::{Config, DatabaseChoice, IMPLICIT_JWT_HINT, JwtConfig, JwtKeys, ServerConfig};
 use queen_durable::engine::Leadership;
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
@@ -41,7 +41,8 @@ use queen_ephemeral::shard::{Shard, ShardSettings};
 use queen_ephemeral::types::Incarnation;
 use queen_messaging::SharedMessaging;
 use queen_metrics::{self as metrics, MetricsRegistry};
-use queen_net::listener;
+use queen_net::listener::{self, Listeners};
+use queen_net::unix_socket::UnixSocket;
 use queen_net::{Balancer, Settings};
 use queen_postgres::ActiveEndpoint;
 use queen_runtime::{Notifier, RuntimeError};
@@ -76,6 +77,7 @@ pub fn serve(config: &Config) -> Result<(), Fatal> {
     let address = SocketAddr::new(config.server.bind_addr, config.server.port);
     // Detect a broker on the same address early, before touching its data directory.
     listener::probe(address)?;
+    config.server.socket.as_deref().map(UnixSocket::probe).transpose()?;
     let mut shared = Shared::new(config).map_err(os_error("creating shard notifiers"))?;
     shared.tls = tls::start(config.server.tls.clone())?;
     shared.tokens = config.jwt.as_ref().map(|jwt| token_verifier(config, jwt)).transpose()?;
@@ -104,6 +106,15 @@ fn os_error(operation: &'static str) -> impl Fn(io::Error) -> Fatal {
     move |err| Fatal::System { operation, err }
 }
 
+/// Returns the listeners of each shard.
+fn bind(config: &ServerConfig) -> Result<Vec<Listeners>, Fatal> {
+    let address = SocketAddr::new(config.bind_addr, config.port);
+    let ports = listener::bind(address, limits::LISTEN_BACKLOG, config.shards)?;
+    let bind_socket = |path| UnixSocket::bind(path, limits::LISTEN_BACKLOG);
+    let mut unix = config.socket.as_deref().map(bind_socket).transpose()?;
+    Ok(ports.into_iter().map(|tcp| Listeners { tcp, unix: unix.take() }).collect())
+}
+
 /// Serves until a stop signal arrives and in-flight requests have completed.
 fn serve_clients(
     config: &Config,
@@ -111,9 +122,8 @@ fn serve_clients(
     mut signals: StopSignals,
     has_database: bool,
 ) -> Result<DrainGuard, Fatal> {
-    let address = SocketAddr::new(config.server.bind_addr, config.server.port);
-    let sockets = listener::bind(address, limits::LISTEN_BACKLOG, config.server.shards)?;
-    let address = sockets[0].local_addr().map_err(os_error("reading the listener address"))?;
+    let sockets = bind(&config.server)?;
+    let address = sockets[0].tcp.local_addr().map_err(os_error("reading the listener address"))?;
     // Connections wait in the backlog until the role is known. Returning leaves the cluster.
     let heartbeat = has_database.then(|| cluster::join(config, &shared, address)).transpose()?;
     let (stop_sender, stop) =
@@ -353,7 +363,7 @@ fn connection_settings(Config { server, memory, .. }: &Config) -> Settings {
 fn core_parts(
     config: &Config,
     shared: Shared,
-    sockets: Vec<TcpListener>,
+    sockets: Vec<Listeners>,
     stop: &UnixStream,
     drain: &Arc<Drain>,
 ) -> io::Result<Vec<CoreParts>> {
@@ -363,7 +373,7 @@ fn core_parts(
     let sessions = Arc::new(SharedSessionState::new(config.user_limits, config.user_totals()));
     shared.serving.store(true, Ordering::SeqCst);
     let cores = shared.mesh_endpoints.into_iter().zip(listeners).zip(shared.wake_sockets);
-    let parts = cores.map(|((mesh, (socket, balancer)), wake_socket)| {
+    let parts = cores.map(|((mesh, (listeners, balancer)), wake_socket)| {
         let number = mesh.core();
         let settings = ShardSettings {
             incarnation: shared.incarnation,
@@ -384,7 +394,7 @@ fn core_parts(
         Ok(CoreParts {
             io: config.server.io,
             pin: config.server.pins[usize::from(number)],
-            socket,
+            listeners,
             stop: stop.try_clone()?,
             settings: connection_settings(config),
             budgets: shared.budgets.clone(),

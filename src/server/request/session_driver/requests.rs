@@ -251,7 +251,7 @@ impl SessionDriver {
             request_id
         });
         if route.is_audited {
-            handler.audit.begin(request_id, route, request, self.socket.peer_address());
+            handler.audit.begin(request_id, route, request, self.socket.client_address());
         }
         Some(request_id)
     }

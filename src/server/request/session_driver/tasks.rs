@@ -339,7 +339,7 @@ fn connect(
 ) -> Result<(), ApiError> {
     let (handler, now) = (driver.handler(), runtime::now());
     let principal = token.as_ref().map_or(Principal::UNCHECKED, |token| token.principal.clone());
-    let client = Client::new(now, driver.socket.peer_address(), names);
+    let client = Client::new(now, driver.socket.client_address(), names);
     let admission =
         Admission::new(now, &handler.sessions.shared.end_users, tenant, principal, client)?;
     driver.socket.admit()?;

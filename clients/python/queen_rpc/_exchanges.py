@@ -16,6 +16,7 @@ from ._protocol import CANCEL_REQUEST, EMPTY_BODY, NEEDS_RECEIPT, RECEIPT, REQUE
 from ._push_order import PushOrder
 from ._request import OUTAGE_CODES, REQUESTS_MAX, RETRY_CODES, Request, response_error, result_of
 from ._session import UNRESPONSIVE, Session
+from ._sliced_decoding import SLICED_BYTES_MIN, decode_in_slices
 from ._timers import DeadlineTimer, backoff_s
 
 # The broker keeps a response until its receipt, so that of a larger one does not wait for the next write.
@@ -214,9 +215,13 @@ class RequestChannel(Channel):
         exchange = self.start(request, timeout)
         try:
             content = await exchange.result
+            result = None
+            if exchange.session and len(content) >= SLICED_BYTES_MIN:
+                # The receipt follows, so that a cancellation meanwhile gives the messages back.
+                result = await decode_in_slices(content, self.connection)
             if exchange.session:
                 exchange.send_receipt(exchange.session, len(content))
-            return result_of(exchange.status, content)
+            return result or result_of(exchange.status, content)
         finally:
             exchange.channel.remove(exchange)
 

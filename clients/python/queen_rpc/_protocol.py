@@ -38,6 +38,8 @@ PASSTHROUGH = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
 DIGITS_TO_ZERO = bytes.maketrans(b"-123456789", b"0" * 10)
 # An integer of fewer characters fits in 64 bits.
 LONG_INTEGER = b"0" * 20
+# Beyond this, a decoded copy of a value can start full garbage collections.
+COMPARED_BYTES_MAX = 1024 * 1024
 
 log = logging.getLogger("queen_rpc")
 
@@ -117,6 +119,11 @@ def fail(future, error):
         future.set_exception(QueenError(*error.args))
 
 
+def resolve(future, result=None):
+    if not future.done():
+        future.set_result(result)
+
+
 def clamp(seconds):
     return seconds if 0 <= seconds <= DURATION_MAX_S else min(max(0, seconds), DURATION_MAX_S)
 
@@ -159,7 +166,7 @@ def encode(value):
     # orjson writes infinity and NaN as null. The comparison is faster than the standard encoder.
     if text.find(b"null") >= 0:
         try:
-            if orjson.loads(text) == value:
+            if len(text) <= COMPARED_BYTES_MAX and orjson.loads(text) == value:
                 return text
         except (TypeError, ValueError):  # NumPy compares each element.
             pass
@@ -175,11 +182,15 @@ def decode(text):
         # The first test is faster for a short text, and usually suffices.
         if len(text) < 1024 and dumps(value) == text:
             return value
-        if text.translate(DIGITS_TO_ZERO).find(LONG_INTEGER) < 0:
+        if not may_have_long_integer(text):
             return value
     except (TypeError, ValueError):
         pass
     return json.loads(text.decode(), parse_int=parse_number, parse_float=parse_number, parse_constant=orjson.loads)
+
+
+def may_have_long_integer(text):
+    return text.translate(DIGITS_TO_ZERO).find(LONG_INTEGER) >= 0
 
 
 def parse_number(text):

@@ -18,7 +18,7 @@ from ._handler import check_concurrency
 from ._job_runner import NOT_STOPPED, RETRY, JobRunner, current_run, describe_job
 from ._lease import Lease
 from ._members import CLOSE_TIMEOUT_S, Consumer
-from ._protocol import QueenError, clamp, fail, log
+from ._protocol import QueenError, clamp, fail, log, resolve
 from ._request import API, OUTAGE_CODES, Request, present, segment, with_query
 from ._shared_commits import SharedCommits
 from ._timers import backoff_s, wait_while
@@ -62,11 +62,6 @@ def ephemeral_ack(message, status):
 
 def durable_ack(message):
     return {name: message[name] for name in ("transactionId", "partitionId", "leaseId", "consumerGroup")}
-
-
-def resolve(future, result=None):
-    if not future.done():
-        future.set_result(result)
 
 
 def not_stopped_error(job):

@@ -1,0 +1,58 @@
+"""Decodes the response to a large pop in slices, between which the event loop can serve calls."""
+
+import asyncio
+import re
+from collections.abc import Generator
+from time import monotonic
+from typing import Any
+
+import orjson
+
+from ._protocol import LONG_INTEGER, decode, may_have_long_integer, resolve
+
+# A smaller response takes a few milliseconds at most.
+SLICED_BYTES_MIN = 256 * 1024
+SLICE_BYTES = 16 * 1024
+# No string can contain these, because its quotes would be escaped.
+HEAD = re.compile(rb'\{[^{]*?,"messages":\[')
+NEXT_MESSAGE = re.compile(rb',\{"id":"[^"]*","(?:partition|transactionId)":')
+
+
+def slices_of(text: bytes) -> Generator[None, None, Any]:
+    """orjson has no incremental parser, so a message is never split. A cut within a payload raises ValueError."""
+    if not (head := HEAD.match(text)):
+        raise ValueError("no list of messages")
+    messages: list[Any] = []
+    start, parse = head.end(), orjson.loads
+    for position in range(0, len(text), SLICE_BYTES):
+        end = position + SLICE_BYTES
+        if may_have_long_integer(text[position : end + len(LONG_INTEGER)]):
+            parse = decode
+        if cut := NEXT_MESSAGE.search(text, max(position, start), end):
+            messages += parse(b"[%s]" % text[start : cut.start()])
+            start = cut.start() + 1
+        yield
+    response = parse(head[0] + text[start:] if messages else text)
+    response["messages"][:0] = messages
+    return response
+
+
+async def decode_in_slices(text: bytes, connection: Any) -> Any:
+    """Returns the result of `decode`, or None if the text must be decoded in one piece.
+
+    It awaits only futures, and nothing once the client is closed, because its loop may then stop.
+    """
+    slices, pause_at = slices_of(text), 0.0
+    while True:
+        try:
+            next(slices)
+        except StopIteration as end:
+            return end.value
+        except (ValueError, RecursionError):
+            return None
+        if (paused_at := monotonic()) >= pause_at and not connection.closed_error:
+            resumed: asyncio.Future[None] = connection.loop.create_future()
+            connection.loop.call_soon(resolve, resumed)
+            await resumed
+            # It gets as much time as the other work has taken, or else a lease could expire in a busy loop.
+            pause_at = 2 * monotonic() - paused_at

@@ -41,7 +41,7 @@ class Session(WSListener):
         self.url = url
         self.host = url.host
         self.token = channel.settings.token
-        self.transport = None
+        self.transport = self.unix_socket = None
         self.max_message_bytes = self.batch_bytes = 16 * 1024
         self.is_open = self.is_authenticated = self.is_paused = False
         self.is_retired = self.is_closed = False
@@ -69,8 +69,12 @@ class Session(WSListener):
         self.running_at = time()
         self.probe = None  # The future of the operation that holds back calls, until it has succeeded.
 
+    def open_unix_socket(self, _url):
+        self.unix_socket = connect_unix_socket(self.url.socket_path)
+        return self.unix_socket
+
     async def upgrade(self, settings):
-        url, socket_path = self.url, self.url.socket_path
+        url = self.url
         await ws_connect(
             lambda: self,
             f"ws{url.base.removeprefix('http')}{SESSION_PATH}",
@@ -78,14 +82,14 @@ class Session(WSListener):
             # Send no `Authorization`: a broker that trusts `x-queen-tenant` could then reject `renew`.
             extra_headers={"x-queen-tenant": str(settings.tenant)} if settings.tenant else None,
             proxy=url.proxy,
-            socket_factory=(lambda _: connect_unix_socket(socket_path)) if socket_path else open_socket,
+            socket_factory=self.open_unix_socket if url.socket_path else open_socket,
             websocket_handshake_timeout=None,
             max_frame_size=2**31 - 1,
             # The token must not be sent to another host.
             max_redirects=0,
             # The alternative transports are no faster here, and replace the TLS code of asyncio.
             # But those of uvloop would bypass the methods of `UnixSocket`.
-            use_aiofastnet=bool(socket_path),
+            use_aiofastnet=bool(url.socket_path),
         )
 
     async def open(self, settings):
@@ -335,7 +339,9 @@ class Session(WSListener):
         self.abort("connection closed")
 
     def release_socket(self):
-        if self.transport and not (self.is_closed or self.is_failing()):
+        if self.unix_socket:  # Its transport rejects calls from the thread that has forked.
+            release_descriptor(self.unix_socket)
+        elif self.transport and not (self.is_closed or self.is_failing()):
             release_descriptor(self.transport.underlying_transport.get_extra_info("socket"))
         self.is_open = False
         self.is_closed = True

@@ -26,7 +26,7 @@ fn trimmed(text: &str) -> Result<String, !> {
 
 #[derive(Args, Clone)]
 pub(super) struct Options {
-    /// The broker to connect to, or a comma-separated list of brokers
+    /// The broker to connect to (http://, https:// or unix:///PATH), or a comma-separated list
     #[arg(long, global = true, env = "QUEEN_URL", default_value = "http://127.0.0.1:6632")]
     #[arg(hide_env_values = true, value_parser = trimmed)]
     pub url: String,

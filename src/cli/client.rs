@@ -18,6 +18,7 @@ use super::json::{self, Json};
 use super::output::{self, Column, Rows};
 use super::token_file::TokenFile;
 use super::{CliError, CliResult};
+use queen_dial::unix::{self, SocketPath};
 use queen_http_client::HttpClient;
 
 pub(super) const PAGE_ROWS: usize = 1_000;
@@ -31,8 +32,10 @@ const IMMEDIATE_BODY_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Client {
     pub options: Options,
-    /// The first broker of the list, which gets all HTTP requests.
-    url: String,
+    /// The start of the URL of each HTTP request. All go to the first broker of the list.
+    base_url: String,
+    /// Names that broker in errors, so it has no password.
+    server: String,
     http: HttpClient,
 }
 
@@ -169,8 +172,19 @@ impl Client {
     }
 
     pub(super) fn with_timeout(options: Options, timeout: Duration) -> Client {
-        let url = options.urls().first().map_or("", |url| url.trim_end_matches('/')).to_owned();
-        Client { http: HttpClient::new(&url, timeout), url, options }
+        let url = options.urls().first().copied().unwrap_or_default();
+        if let Ok(Some(path)) = SocketPath::from_url(url) {
+            let (base_url, server) = (format!("http://{}", unix::HOST), path.to_string());
+            return Client {
+                http: HttpClient::for_socket(path, timeout),
+                base_url,
+                server,
+                options,
+            };
+        }
+        let base_url = url.trim_end_matches('/').to_owned();
+        let server = base_url.rsplit_once('@').map_or(&*base_url, |(_, rest)| rest).to_owned();
+        Client { http: HttpClient::new(&base_url, timeout), base_url, server, options }
     }
 
     /// Runs `command` with a client of the Rust library.
@@ -251,9 +265,7 @@ impl Client {
     }
 
     fn unreachable(&self, error: impl Display) -> CliError {
-        let url = self.url.as_str();
-        // A password may precede the host.
-        let server = url.rsplit_once('@').map_or(url, |(_, server)| server);
+        let server = &self.server;
         CliError::Unavailable(format!("no response from {server}: {error}; check QUEEN_URL"))
     }
 
@@ -265,7 +277,7 @@ impl Client {
         body: String,
         accept: &str,
     ) -> Result<Response<Body>, Failure> {
-        let url = self.url.as_str();
+        let url = self.base_url.as_str();
         let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
         let mut request =
             ureq::http::Request::builder().method(method).uri(format!("{url}{prefix}{path}"));

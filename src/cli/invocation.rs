@@ -8,6 +8,7 @@ use super::args::Options;
 use super::command::Cli;
 use super::token_file::TokenFile;
 use super::{CliError, CliResult, lookup, output};
+use queen_dial::unix::SocketPath;
 
 /// Common options that select the data. Ignoring one could change the wrong data, so it is an error.
 const SELECTING_OPTIONS: [&str; 4] = ["url", "token", "tenant", "ephemeral"];
@@ -123,6 +124,10 @@ pub(super) fn parse() -> CliResult<Cli> {
     let command = words.join(" ");
     check_options(&command, arguments)?;
     if applies("url", &command) {
+        for url in cli.options.urls() {
+            SocketPath::from_url(url)
+                .map_err(|error| CliError::Usage(format!("invalid URL: {error}")))?;
+        }
         if arguments.value_source("token") != Some(ValueSource::CommandLine) {
             cli.options.token_file = TokenFile::from_env()?;
         }

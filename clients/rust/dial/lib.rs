@@ -3,3 +3,5 @@
 pub mod pem;
 pub mod proxy_rules;
 pub mod trust;
+#[cfg(unix)]
+pub mod unix;

@@ -30,8 +30,8 @@ pub(crate) enum Event<'a> {
     Tick,
     /// The session takes no new work. This is reported once.
     Retired,
-    /// A `response` has arrived.
-    Response(data::Frame),
+    /// A `response` has arrived on this session.
+    Response(data::Frame, &'a Arc<Shared>),
     /// The connection has ended. This is the last event.
     Closed { reason: &'a str },
 }
@@ -46,6 +46,8 @@ pub(crate) struct Opened {
     writer: Writer,
     /// The broker is not a member of its cluster.
     pub(crate) is_detached: bool,
+    /// The broker knows `request` frames. An older one would close the session at the first.
+    pub(crate) supports_requests: bool,
 }
 
 impl Opened {
@@ -79,9 +81,9 @@ pub(crate) async fn open(
     let on_ping =
         move |payload| pinged.send(Outgoing::Message(OpCode::Control(Control::Pong), payload));
     let Credentials { token, tenant } = credentials;
-    let url = broker.session_url();
+    let url = &broker.session_url;
     let upgraded =
-        websocket::open(stream, &url, tenant.as_deref(), on_ping).await.map_err(failed)?;
+        websocket::open(stream, url, tenant.as_deref(), on_ping).await.map_err(failed)?;
     let (mut reader, mut writer) = upgraded.map_err(|error| match error {
         Error::Rejected { .. } => OpenError::Mismatch(error),
         _ => OpenError::Other(error),
@@ -104,13 +106,15 @@ pub(crate) async fn open(
     let result = frames.into_iter().find(|frame| frame.op == "result");
     let result = result.ok_or_else(|| failed(malformed()))?;
     let is_detached = result.detached;
+    // The same release has added both.
+    let supports_requests = result.clock_ms.is_some();
     shared.read_clock(&result);
     let max_message_bytes = result.into_connected().map_err(|error| match error.code() {
         UNSUPPORTED_VERSION => OpenError::Mismatch(error),
         _ => OpenError::Other(error),
     })?;
     shared.state().outbox.max_message_bytes = max_message_bytes;
-    Ok(Opened { shared, reader, writer, is_detached })
+    Ok(Opened { shared, reader, writer, is_detached, supports_requests })
 }
 
 /// Dropping it closes the session.
@@ -180,7 +184,7 @@ impl Connection {
                     CALL | MESSAGE | GAP => self.shared.on_member_frame(frame),
                     CANCEL => self.shared.on_cancel(frame.header),
                     data::CREDIT => self.shared.on_credit(frame.header),
-                    data::RESPONSE => (self.on_event)(Event::Response(frame)),
+                    data::RESPONSE => (self.on_event)(Event::Response(frame, &self.shared)),
                     REPLY | ERROR | FAILURE | RECIPIENTS | END => {
                         self.shared.on_caller_frame(frame);
                     }

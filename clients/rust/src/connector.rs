@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use queen_wire::UNSUPPORTED_VERSION;
 use rand::seq::SliceRandom;
 use tokio::sync::{broadcast, oneshot};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -13,7 +14,7 @@ use crate::connection::{Event, OnEvent, OpenError, Opened};
 use crate::current_token::{CurrentToken, check_credential};
 use crate::error::is_overloaded;
 use crate::session::{Call, Session};
-use crate::transport::{Broker, Credentials, without_credentials};
+use crate::transport::{Broker, Credentials};
 use crate::waiting_lists::{ServiceKey, Waiting};
 use crate::{Callback, Error, Options, connection};
 
@@ -22,6 +23,8 @@ const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// While all brokers fail some requests, the others must not wait for one session after another.
+const FAILOVER_INTERVAL: Duration = Duration::from_secs(1);
 
 type Connected = Result<Arc<Session>, Error>;
 
@@ -31,8 +34,8 @@ pub(crate) struct Connector {
     /// In the order in which they are tried, each with its position in the application's list.
     brokers: Arc<[(usize, Broker)]>,
     pub(crate) token: Arc<CurrentToken>,
-    /// Receives the events of all sessions, after the connector has handled them.
-    on_event: Option<OnEvent>,
+    /// Set if the sessions are for requests. Receives their events after the connector.
+    on_request_event: Option<OnEvent>,
     state: Mutex<State>,
 }
 
@@ -43,6 +46,8 @@ struct State {
     attempt: Option<broadcast::WeakSender<Connected>>,
     backoff: Backoff,
     failovers: usize,
+    /// Until then, [`Connector::fail_over`] has no effect.
+    next_failover: Option<Instant>,
     /// Twice the duration of the last attempt that succeeded or timed out.
     connect_timeout: Duration,
 }
@@ -51,6 +56,12 @@ fn notify(callback: Option<&Callback>) {
     if callback.is_some_and(|callback| catch_unwind(AssertUnwindSafe(&**callback)).is_err()) {
         tracing::error!("a connection callback panicked");
     }
+}
+
+fn too_old_for_requests(broker: &Broker) -> Error {
+    let message =
+        broker.describe_failure("it is too old for queues over sessions; upgrade the broker");
+    Error::Rejected { status: 400, code: UNSUPPORTED_VERSION.to_owned(), message }
 }
 
 impl Connector {
@@ -65,17 +76,17 @@ impl Connector {
         }
         let token = Arc::new(CurrentToken::new(token, options.token_source.take()));
         let (brokers, state) = (brokers.into(), Mutex::default());
-        Ok(Connector { options, brokers, token, on_event: None, state })
+        Ok(Connector { options, brokers, token, on_request_event: None, state })
     }
 
-    /// Returns a connector with the same brokers and token, and with sessions of its own, which the
-    /// application's callbacks do not describe.
-    pub(crate) fn with_own_sessions(&self, on_event: OnEvent) -> Connector {
+    /// Returns a connector with the same brokers and token, and with sessions for requests, which
+    /// the application's callbacks do not describe.
+    pub(crate) fn for_requests(&self, on_event: OnEvent) -> Connector {
         Connector {
             options: Options { on_connected: None, on_disconnected: None, ..self.options.clone() },
             brokers: Arc::clone(&self.brokers),
             token: Arc::clone(&self.token),
-            on_event: Some(on_event),
+            on_request_event: Some(on_event),
             state: Mutex::default(),
         }
     }
@@ -197,6 +208,9 @@ impl Connector {
                 self.state().connect_timeout = 2 * started.elapsed();
             }
             let error = match opened {
+                Ok(Ok(opened)) if self.on_request_event.is_some() && !opened.supports_requests => {
+                    mismatch.insert(too_old_for_requests(broker)).to_string()
+                }
                 Ok(Ok(opened)) if opened.is_detached => {
                     detached.insert(*position, (index, opened, credentials));
                     "it is not a member of its cluster".to_owned()
@@ -219,11 +233,7 @@ impl Connector {
                 Ok(Err(OpenError::Other(error))) => error.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
-            let url = broker.url.to_string();
-            reason = format!("cannot connect to {}: {error}", without_credentials(&url));
-            if let Some(proxy) = &broker.proxy {
-                reason += &format!(", through {proxy}");
-            }
+            reason = broker.describe_failure(&error);
             self.state().failovers += 1;
         }
         let Some((_, (index, opened, credentials))) = detached.pop_first() else {
@@ -252,11 +262,24 @@ impl Connector {
         match event {
             Event::Tick => self.token.refresh_if_due(),
             Event::Retired => self.retire_session(),
-            Event::Response(_) | Event::Closed { .. } => {}
+            Event::Response(..) | Event::Closed { .. } => {}
         }
-        if let Some(on_event) = &self.on_event {
+        if let Some(on_event) = &self.on_request_event {
             on_event(event);
         }
+    }
+
+    /// Retires a session whose broker has an outage, if there is another to try. Returns whether it
+    /// did, which no [`Event::Retired`] reports.
+    pub(crate) fn fail_over(&self, session: &Session) -> bool {
+        let (now, mut state) = (Instant::now(), self.state());
+        if self.brokers.len() == 1 || state.next_failover > Some(now) || !session.0.retire() {
+            return false;
+        }
+        state.next_failover = Some(now + FAILOVER_INTERVAL);
+        drop(state);
+        self.retire_session();
+        true
     }
 
     /// Called once for the current session, when it takes no new work.

@@ -237,6 +237,8 @@ impl Client {
 
     /// Creates a client that connects on demand. It takes no credentials from the environment.
     ///
+    /// A URL is `http://`, `https://`, or that of a Unix socket: `unix:///run/queen/queen.sock`.
+    ///
     /// # Errors
     /// [`Error::Invalid`] for an invalid URL, option or proxy variable.
     pub fn new(urls: &[impl AsRef<str>], options: Options) -> Result<Client, Error> {

@@ -50,10 +50,10 @@ impl Outgoing {
 
 #[derive(Default)]
 pub(crate) struct Outbox {
-    /// `None` stands for a withdrawn frame.
-    frames: VecDeque<Option<Outgoing>>,
-    /// The position of the first of `frames`.
-    taken: u64,
+    /// By position. `None` stands for a withdrawn frame.
+    frames: VecDeque<(u64, Option<Outgoing>)>,
+    withdrawn: usize,
+    last_position: u64,
     /// The ids of the `receipt` frames that wait for another reason to write.
     pub(crate) receipts: Vec<u32>,
     pub(crate) max_message_bytes: usize,
@@ -81,32 +81,46 @@ impl Outbox {
 
     /// Appends a frame and returns its position.
     pub(crate) fn push(&mut self, frame: Outgoing) -> u64 {
-        self.frames.push_back(Some(frame));
-        self.taken + self.frames.len() as u64 - 1
+        self.last_position += 1;
+        self.frames.push_back((self.last_position, Some(frame)));
+        self.last_position
     }
 
     pub(crate) fn release_receipts(&mut self) {
-        let receipts = self.receipts.drain(..).map(|id| Some(Outgoing::empty(RECEIPT, id)));
-        self.frames.extend(receipts);
+        for id in self.receipts.drain(..) {
+            self.last_position += 1;
+            self.frames.push_back((self.last_position, Some(Outgoing::empty(RECEIPT, id))));
+        }
     }
 
     /// Removes a frame. Returns false if it has already been taken.
     pub(crate) fn withdraw(&mut self, position: u64) -> bool {
-        let index = position.checked_sub(self.taken);
-        index.and_then(|index| self.frames[index as usize].take()).is_some()
+        let index = self.frames.binary_search_by_key(&position, |(position, _)| *position);
+        if index.ok().and_then(|index| self.frames[index].1.take()).is_none() {
+            return false;
+        }
+        self.withdrawn += 1;
+        // They would accumulate while the broker does not read.
+        if 2 * self.withdrawn > self.frames.len() {
+            self.frames.retain(|(_, frame)| frame.is_some());
+            self.withdrawn = 0;
+        }
+        true
     }
 
     /// Moves the frames of the next message into an empty batch.
     pub(crate) fn take(&mut self, batch: &mut Vec<Outgoing>) {
         let limit = BATCH_BYTES.min(self.max_message_bytes);
         let mut bytes = 0;
-        while let Some(next) = self.frames.pop_front_if(|next| match (batch.first(), &*next) {
-            (Some(Outgoing::Data { .. }), Some(frame @ Outgoing::Data { .. })) => {
-                bytes + frame.bytes() <= limit
-            }
-            (first, next) => first.is_none() || next.is_none(),
-        }) {
-            self.taken += 1;
+        while let Some((_, next)) =
+            self.frames.pop_front_if(|(_, next)| match (batch.first(), &*next) {
+                (Some(Outgoing::Data { .. }), Some(frame @ Outgoing::Data { .. })) => {
+                    bytes + frame.bytes() <= limit
+                }
+                (first, next) => first.is_none() || next.is_none(),
+            })
+        {
+            self.withdrawn -= usize::from(next.is_none());
             if let Some(frame) = next {
                 bytes += frame.bytes();
                 batch.push(frame);
@@ -131,4 +145,26 @@ pub(crate) async fn write(batch: &mut Vec<Outgoing>, writer: &mut Writer) -> io:
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn withdrawn_frames_do_not_accumulate_while_nothing_is_written() {
+        let mut outbox = Outbox { max_message_bytes: BATCH_BYTES, ..Outbox::default() };
+        let first = outbox.push(Outgoing::empty(RECEIPT, 1));
+        for _ in 0..1000 {
+            let position = outbox.push(Outgoing::empty(RECEIPT, 0));
+            assert!(outbox.withdraw(position) && !outbox.withdraw(position));
+        }
+        let last = outbox.push(Outgoing::empty(RECEIPT, 2));
+        assert!(outbox.frames.len() <= 4, "{} frames", outbox.frames.len());
+
+        let mut batch = Vec::new();
+        outbox.take(&mut batch);
+        assert!(batch.len() == 2 && outbox.is_empty());
+        assert!(!outbox.withdraw(first) && !outbox.withdraw(last));
+    }
 }

@@ -21,6 +21,7 @@ mod lifecycle;
 mod request_reply;
 mod rpc;
 pub(crate) mod scripts;
+mod unix_socket;
 
 use crate::support::{Broker, BrokerBuilder, Setup, shared};
 use queen_mq::{Config, Ephemeral, Queen};

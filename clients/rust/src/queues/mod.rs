@@ -1,6 +1,7 @@
 //! The public interface of ephemeral queues. Its operations are requests to the routes of the HTTP
 //! API, which travel on a session of their own.
 
+mod limit;
 mod options;
 mod pending;
 mod requests;
@@ -73,13 +74,18 @@ pub enum AckOutcome {
 /// The operations on ephemeral queues, which [`Client::ephemeral`] returns.
 ///
 /// An operation starts when its future is first polled. It is repeated within its timeout while no
-/// broker is reachable, or the broker rejects it for a temporary reason.
+/// broker is reachable, or the broker rejects it for a temporary reason. After an outage of a
+/// broker, the next URL is used.
+///
+/// A client has at most 128 operations in progress, and further ones wait in order. Workers and pops
+/// with a `wait` do not count.
 ///
 /// # Errors
 /// - [`Error::Unavailable`] if that has lasted until the timeout. Nothing was executed.
 /// - [`Error::OutcomeUnknown`] if it was sent, and the session or the timeout ended before the
 ///   response. It is then not sent again.
-/// - [`Error::Rejected`] with the broker's code, such as `queue_full`.
+/// - [`Error::Rejected`] with the broker's code, such as `queue_full`, or with
+///   `unsupported_version` if the broker needs an upgrade.
 #[derive(Clone)]
 pub struct EphemeralQueues {
     requests: Arc<Requests>,
@@ -125,6 +131,8 @@ impl EphemeralQueues {
 
     /// Leases up to `batch` messages, or returns none if there are none within `wait`. Their payloads
     /// are [decoded](QueueMessage::decode) separately, so that an invalid one fails no other.
+    ///
+    /// If its broker stops, the pop waits on the next one. It returns no messages if there is none.
     ///
     /// Dropping the future cancels the pop. Messages that were on their way return to the queue
     /// without spending an attempt, also with `auto_ack`, so it is safe in `tokio::select!`. That

@@ -17,13 +17,11 @@ use crate::connection::Event;
 use crate::connector::Connector;
 
 pub(crate) struct Requests {
-    connector: Arc<Connector>,
     state: Mutex<State>,
     /// Wakes the task.
     has_changed: Arc<Notify>,
 }
 
-#[derive(Default)]
 struct State {
     pending: Pending,
     has_task: bool,
@@ -48,33 +46,35 @@ impl Requests {
     pub(crate) fn new(connector: &Connector) -> Arc<Requests> {
         Arc::new_cyclic(|requests: &Weak<Requests>| {
             let requests = Weak::clone(requests);
-            let connector = connector.with_own_sessions(Box::new(move |event| {
+            let connector = connector.for_requests(Box::new(move |event| {
                 if let Some(requests) = requests.upgrade() {
                     requests.handle_event(event);
                 }
             }));
-            let (state, has_changed) = Default::default();
-            Requests { connector: Arc::new(connector), state, has_changed }
+            let state = State { pending: Pending::new(Arc::new(connector)), has_task: false };
+            Requests { state: Mutex::new(state), has_changed: Arc::default() }
         })
     }
 
-    /// This lock is taken before that of a session.
+    /// This lock is taken before those of the connector and of a session.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("not poisoned")
     }
 
     fn update(&self, change: impl FnOnce(&mut Pending)) {
         let pending = &mut self.state().pending;
+        let next_expiry = pending.next_expiry();
         change(pending);
-        if pending.has_backlog() {
+        pending.fill_slots();
+        if pending.has_backlog() || pending.next_expiry() != next_expiry {
             self.has_changed.notify_one();
         }
     }
 
     fn handle_event(&self, event: Event<'_>) {
         match event {
-            Event::Response(frame) => self.update(|pending| pending.on_response(frame)),
-            Event::Retired => self.update(Pending::release_retired_session),
+            Event::Response(frame, origin) => self.update(|it| it.on_response(frame, origin)),
+            Event::Retired => self.update(Pending::on_session_retired),
             Event::Closed { reason } => self.update(|pending| pending.on_session_closed(reason)),
             Event::Tick => {}
         }
@@ -152,7 +152,7 @@ impl Task {
             self.0 = Weak::new();
             return None;
         };
-        Some((wake_at, state.pending.needs_session().then(|| Arc::clone(&requests.connector))))
+        Some((wake_at, state.pending.connector_if_needed()))
     }
 }
 

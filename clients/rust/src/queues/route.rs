@@ -34,6 +34,8 @@ pub(super) struct RouteRequest {
     /// The end of a long poll, which another attempt does not extend.
     pub(super) wait_until: Option<Instant>,
     pub(super) deadline: Instant,
+    /// It counts towards the limit of requests in progress.
+    pub(super) needs_slot: bool,
 }
 
 #[derive(Serialize)]
@@ -67,7 +69,13 @@ impl RouteRequest {
     fn new(route: Route, queue: &str, content: Content, timeout: Duration) -> RouteRequest {
         let (queue, deadline) =
             (ServiceKey::new(queue), Instant::now() + timeout.min(DURATION_MAX));
-        RouteRequest { route, queue, content: Arc::new(content), wait_until: None, deadline }
+        let content = Arc::new(content);
+        RouteRequest { route, queue, content, wait_until: None, deadline, needs_slot: true }
+    }
+
+    /// For a worker, which has its own limit.
+    pub(super) fn without_slot(self) -> RouteRequest {
+        RouteRequest { needs_slot: false, ..self }
     }
 
     pub(super) fn push(
@@ -106,7 +114,8 @@ impl RouteRequest {
         let content = Content { name, ..Content::default() };
         let request = RouteRequest::new(Route::Pop, queue, content, wait.saturating_add(*timeout));
         let wait_until = (!wait.is_zero()).then(|| Instant::now() + DURATION_MAX.min(*wait));
-        RouteRequest { wait_until, ..request }
+        // A long poll would keep other requests waiting.
+        RouteRequest { wait_until, needs_slot: wait.is_zero(), ..request }
     }
 
     pub(super) fn ack(
@@ -136,9 +145,15 @@ impl RouteRequest {
     }
 }
 
-/// Returns the error of a response that has failed. It is [`Error::Unavailable`] if nothing was
-/// executed and a later attempt can succeed.
-pub(super) fn error_of(response: &Frame) -> Option<Error> {
+/// A response that has failed.
+pub(super) struct Failure {
+    /// [`Error::Unavailable`] if nothing was executed and a later attempt can succeed.
+    pub(super) error: Error,
+    /// Another broker may not have the problem.
+    pub(super) is_outage: bool,
+}
+
+pub(super) fn failure_of(response: &Frame) -> Option<Failure> {
     #[derive(Default, Deserialize)]
     #[serde(default)]
     struct Body {
@@ -153,14 +168,17 @@ pub(super) fn error_of(response: &Frame) -> Option<Error> {
     }
     let Body { code, error, reason } =
         serde_json::from_slice(&response.content.payload).unwrap_or_default();
-    Some(match &*code {
+    let is_outage =
+        matches!(&*code, "ephemeral_unavailable" | "ephemeral_forward_failed" | "outcome_unknown");
+    let error = match &*code {
         "ephemeral_forward_failed" if reason.as_deref() != Some("not_executed") => {
             Error::OutcomeUnknown(error)
         }
         // The session's token has expired. The next session has a new one, or is refused.
         "unauthorized" => Error::Unavailable(format!("{code}: {error}")),
         _ => Error::of_broker(status, code, error),
-    })
+    };
+    Some(Failure { error, is_outage })
 }
 
 /// The body of a pop's response.
@@ -185,6 +203,11 @@ impl RouteResponse {
     pub(super) fn new(Frame { header, content }: Frame, session: Arc<Session>) -> RouteResponse {
         let unconfirmed = (header.flags & NEEDS_RECEIPT != 0).then_some(session);
         RouteResponse { id: header.id, body: content.payload, unconfirmed }
+    }
+
+    /// Stands for the response to a pop that has found no messages.
+    pub(super) fn without_messages() -> RouteResponse {
+        RouteResponse { id: 0, body: r#"{"messages":[]}"#.into(), unconfirmed: None }
     }
 
     /// Decodes the body of a pop, and confirms that the application has its messages.

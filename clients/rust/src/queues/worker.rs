@@ -181,7 +181,8 @@ impl QueueWorker {
     async fn pop(&self, batch: usize, wait: Duration) -> Result<Vec<Job>, Error> {
         let group = self.options.group.clone();
         let options = PopOptions { group, batch, wait, ..PopOptions::default() };
-        self.requests.send(RouteRequest::pop(&self.queue, &options)).await?.take(&self.decode)
+        let request = RouteRequest::pop(&self.queue, &options);
+        self.requests.send(request.without_slot()).await?.take(&self.decode)
     }
 
     async fn next_jobs(self: Arc<Self>, batch: usize, at: Option<Instant>) -> Vec<Job> {
@@ -195,7 +196,7 @@ impl QueueWorker {
         let (queue, group) = (&self.queue, self.options.group.as_deref());
         let attempt = || async {
             let request = RouteRequest::ack(queue, group, &acks, TIMEOUT)?;
-            self.requests.send(request).await?.into_outcomes()
+            self.requests.send(request.without_slot()).await?.into_outcomes()
         };
         let may_have_run = AtomicBool::new(false);
         let should_repeat = |error: &Error| {

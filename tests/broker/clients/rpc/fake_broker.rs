@@ -139,7 +139,7 @@ impl FakeBroker {
     pub(super) fn accept(&self) -> (FakeSession, Value) {
         let (mut session, connect) = self.accept_socket();
         session.send(json!({"op": "result", "id": connect["id"], "status": 200,
-            "maxMessageBytes": MAX_MESSAGE_BYTES}));
+            "maxMessageBytes": MAX_MESSAGE_BYTES, "clockMs": 0}));
         (session, connect)
     }
 }

@@ -14,6 +14,7 @@ mod networks;
 mod outages;
 mod protocol;
 mod rust_defaults;
+mod rust_queue_faults;
 mod rust_queues;
 mod rust_routing;
 mod rust_workers;

@@ -1,4 +1,5 @@
-//! The operations of the Rust library on ephemeral queues. `rust_workers` tests its workers.
+//! The operations of the Rust library on ephemeral queues. `rust_workers` tests its workers, and
+//! `rust_queue_faults` its handling of failures.
 
 use std::assert_matches;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -33,11 +34,11 @@ fn link_to(broker: &Broker) -> (Arc<Link>, EphemeralQueues) {
     (link, queues)
 }
 
-fn patient_push() -> PushOptions {
+pub(super) fn patient_push() -> PushOptions {
     PushOptions { timeout: DEADLINE, ..PushOptions::default() }
 }
 
-fn long_poll() -> PopOptions {
+pub(super) fn long_poll() -> PopOptions {
     PopOptions { wait: DEADLINE, ..PopOptions::default() }
 }
 
@@ -53,13 +54,13 @@ pub(super) fn start<F: Future>(operation: F) -> impl Future<Output = F::Output> 
     }
 }
 
-fn payloads(messages: &[QueueMessage]) -> Vec<Value> {
+pub(super) fn payloads(messages: &[QueueMessage]) -> Vec<Value> {
     messages.iter().map(|message| message.decode().unwrap()).collect()
 }
 
 /// Returns the next request, which must be a push of this payload.
 #[track_caller]
-fn expect_push(session: &mut FakeSession, payload: u32) -> Value {
+pub(super) fn expect_push(session: &mut FakeSession, payload: u32) -> Value {
     let request = session.expect("request");
     assert_eq!(request["payload"]["messages"], json!([{"payload": payload}]), "{request}");
     request
@@ -71,12 +72,12 @@ pub(super) fn respond(session: &mut FakeSession, request: &Value, status: u16, b
         "flags": flags, "payload": body}));
 }
 
-fn accept_push(session: &mut FakeSession, payload: u32) {
+pub(super) fn accept_push(session: &mut FakeSession, payload: u32) {
     let request = expect_push(session, payload);
     respond(session, &request, 201, json!({"pushed": 1}));
 }
 
-fn reject(session: &mut FakeSession, request: &Value, status: u16, code: &str) {
+pub(super) fn reject(session: &mut FakeSession, request: &Value, status: u16, code: &str) {
     let body = json!({"error": "not now", "code": code, "reason": "not_executed"});
     respond(session, request, status, body);
 }

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use bytes::{BufMut, BytesMut};
+use queen_json_scan::unescaped;
 use serde::Serialize;
 
 /// Appends `value` as JSON.
@@ -11,8 +12,9 @@ pub fn put_json(out: &mut BytesMut, value: &impl Serialize) {
 }
 
 /// Appends `text` verbatim.
+#[inline]
 pub fn put(out: &mut BytesMut, text: &str) {
-    out.put_slice(text.as_bytes());
+    out.extend_from_slice(text.as_bytes());
 }
 
 /// Appends `text` as a JSON string (RFC 8259 section 7).
@@ -25,9 +27,15 @@ pub fn put_text(out: &mut BytesMut, text: &str) {
 /// Returns `text` with JSON escapes but without quotes. Allocates only if it needs any.
 #[inline(always)]
 pub fn escape(text: &str) -> Cow<'_, str> {
-    let needs_escape = |byte: u8| byte < 0x20 || byte == b'"' || byte == b'\\';
-    // `fold` has no early exit, so unlike `any` it is vectorized.
-    if !text.bytes().fold(false, |found, byte| found | needs_escape(byte)) {
+    const WORD_BYTES: usize = size_of::<u64>();
+    let has_none = |bytes: &[u8]| unescaped(bytes).is_empty();
+    // The last word overlaps the others, because a loop over the remaining bytes costs more.
+    let bytes = text.as_bytes();
+    let is_plain = match bytes.last_chunk::<WORD_BYTES>() {
+        Some(last) => has_none(last) && has_none(bytes.as_chunks::<WORD_BYTES>().0.as_flattened()),
+        None => has_none(bytes),
+    };
+    if is_plain {
         return Cow::Borrowed(text);
     }
     Cow::Owned(add_escapes(text))
@@ -113,9 +121,11 @@ mod tests {
     #[test]
     fn ascii_escapes_match_serde_json() {
         for byte in 0..0x80_u8 {
-            let text = format!("a{}b", char::from(byte));
-            let expected = serde_json::to_string(&text).unwrap();
-            assert_eq!(written(|out| put_text(out, &text)), expected);
+            for (before, after) in [(1, 1), (0, 20), (17, 0), (16, 18)] {
+                let text = format!("{:before$}{}{:after$}", "", char::from(byte), "");
+                let expected = serde_json::to_string(&text).unwrap();
+                assert_eq!(written(|out| put_text(out, &text)), expected);
+            }
         }
     }
 

@@ -211,7 +211,7 @@ fn push(queue: &'static str, partition: &'static str) -> Command<'static> {
     Command::Push(Push {
         queue: QueueName::new(queue).expect("a name"),
         partition: PartitionName::new(partition).expect("a name"),
-        payloads: vec![bytes::Bytes::from_static(b"1")],
+        payloads: vec![bytes::Bytes::from_static(b"1")].into(),
         ttls_ms: Vec::new(),
     })
 }

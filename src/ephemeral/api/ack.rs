@@ -7,12 +7,12 @@ use schemars::JsonSchema;
 use serde::de::MapAccess;
 use strum::{EnumString, IntoStaticStr, VariantNames};
 
-use super::{group_name, queue_name, schema};
+use super::{group_name, queue_name, schema, set_once};
 use crate::types::{Ack, AckItem, AckOutcome, AckStatus, Command};
 use queen_api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
 use queen_api::openapi::{Doc, Tag};
-use queen_api::write_json::{put, put_text};
-use queen_api::{Request, strict_json};
+use queen_api::write_json::{escape, put};
+use queen_api::{BodyBytes, Cursor, Request, strict_json};
 use queen_types::limits;
 use queen_types::{GroupName, RequestError};
 
@@ -61,6 +61,28 @@ impl<'a> Fields<'a> for AckBody<'a> {
     }
 }
 
+impl<'a> AckBody<'a> {
+    /// The fast decoder. It leaves errors, nulls, escapes and the key `error` to [`Fields::read`].
+    #[inline]
+    fn read_directly(&mut self, json: &mut Cursor<'a>) -> Option<()> {
+        json.items(b"{}", |json| {
+            if json.key("queue") {
+                set_once(&mut self.queue, json.plain_string()?.into())
+            } else if self.acks.is_none() && json.key("acks") {
+                let acks = self.acks.insert(Vec::new());
+                json.items(b"[]", |json| {
+                    acks.push(Item::read_directly(json)?.finish().ok()?);
+                    (acks.len() <= limits::BATCH_ITEMS_MAX).then_some(())
+                })
+            } else if json.key("group") {
+                set_once(&mut self.group, Some(json.plain_string()?.into()))
+            } else {
+                None
+            }
+        })
+    }
+}
+
 #[derive(Default, JsonSchema)]
 #[schemars(inline)]
 struct Item<'a> {
@@ -74,6 +96,24 @@ struct Item<'a> {
 }
 
 impl<'a> Item<'a> {
+    #[inline(always)]
+    fn read_directly(json: &mut Cursor<'a>) -> Option<Item<'a>> {
+        let mut item = Item::default();
+        json.items(b"{}", |json| {
+            if json.key("id") {
+                set_once(&mut item.id, json.plain_string()?.into())
+            } else if json.key("status") {
+                set_once(&mut item.status, Some(json.plain_string()?.into()))
+            } else if json.key("attempts") {
+                set_once(&mut item.attempts, json.decode()?)
+            } else {
+                None
+            }
+        })?;
+        Some(item)
+    }
+
+    #[inline(always)]
     fn finish(self) -> Result<AckItem<'a>, &'static str> {
         let id = self.id.ok_or("has no id")?;
         // Limit the length, because ids are copied between cores and echoed. A valid id is only
@@ -126,7 +166,16 @@ fn parse_status(status: Option<&str>) -> Result<AckStatus, &'static str> {
 }
 
 pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
-    validate(parse_object(request.body)?).map(Command::Ack)
+    validate(parse(request.body)?).map(Command::Ack)
+}
+
+fn parse(body: BodyBytes<'_>) -> Result<AckBody<'_>, RequestError> {
+    let (text, mut fields) =
+        (body.as_str().map_err(RequestError::bad_request)?, AckBody::default());
+    match Cursor::read_all(text, |json| fields.read_directly(json)) {
+        Some(()) => Ok(fields),
+        None => parse_object(body),
+    }
 }
 
 fn validate(fields: AckBody<'_>) -> Result<Ack<'_>, RequestError> {
@@ -141,15 +190,17 @@ pub(super) fn write_body(acks: &[AckItem<'_>], outcomes: &[AckOutcome], out: &mu
     assert_eq!(acks.len(), outcomes.len());
     put(out, "{\"results\":[");
     for (index, (ack, outcome)) in acks.iter().zip(outcomes).enumerate() {
-        put(out, if index > 0 { ",{\"id\":" } else { "{\"id\":" });
-        put_text(out, &ack.id);
-        let outcome = match outcome {
-            AckOutcome::Acked => ",\"outcome\":\"acked\"}",
-            AckOutcome::Redelivered => ",\"outcome\":\"redelivered\"}",
-            AckOutcome::Stale => ",\"outcome\":\"stale\"}",
-            AckOutcome::Unknown => ",\"outcome\":\"unknown\"}",
-        };
-        put(out, outcome);
+        if index > 0 {
+            put(out, ",");
+        }
+        put(out, r#"{"id":""#);
+        put(out, &escape(&ack.id));
+        match outcome {
+            AckOutcome::Acked => put(out, r#"","outcome":"acked"}"#),
+            AckOutcome::Redelivered => put(out, r#"","outcome":"redelivered"}"#),
+            AckOutcome::Stale => put(out, r#"","outcome":"stale"}"#),
+            AckOutcome::Unknown => put(out, r#"","outcome":"unknown"}"#),
+        }
     }
     put(out, "]}");
 }
@@ -166,10 +217,28 @@ pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Acknowledge ephemeral messages")
 mod tests {
     use super::*;
     use crate::api::tests::bad_request_text;
-    use queen_api::BodyBytes;
 
     fn ack(body: &str) -> Result<Ack<'_>, RequestError> {
-        validate(parse_object(BodyBytes::borrowed(body.as_bytes()))?)
+        validate(parse(BodyBytes::borrowed(body.as_bytes()))?)
+    }
+
+    #[test]
+    fn decoders_agree_after_any_edit() {
+        let text = r#"{"queue": "q", "group":"é","acks":[{"id":"e:1:p:0","status":"ok"},
+            {"attempts":10, "id":"b"}]}"#;
+        assert!(Cursor::read_all(text, |json| AckBody::default().read_directly(json)).is_some());
+        let compare = |text: String| {
+            let expected = parse_object(BodyBytes::borrowed(text.as_bytes())).and_then(validate);
+            assert_eq!(format!("{:?}", ack(&text)), format!("{expected:?}"), "{text}");
+        };
+        for (at, old) in text.char_indices() {
+            let (before, after) = (&text[..at], &text[at + old.len_utf8()..]);
+            compare(format!("{before}{after}"));
+            for new in '\0'..='\u{80}' {
+                compare(format!("{before}{new}{after}"));
+                compare(format!("{before}{old}{new}{after}"));
+            }
+        }
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! `GET /api/v1/ephemeral/pop`: leases messages, optionally waiting for them (long poll).
 
-use std::ops::RangeInclusive;
+use core::fmt::NumBuffer;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 
 use super::{group_name, partition_name, put_expires_at, queue_name, schema};
-use crate::types::{Command, Delivered, Pop, Popped};
+use crate::types::{Command, Delivered, Incarnation, Pop, Popped, Run};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::put_timestamp;
 use queen_api::write_json::{escape, put, put_hex, put_number};
@@ -76,8 +77,7 @@ fn flag(key: &str, text: Option<&str>) -> Result<bool, RequestError> {
 /// Estimates the length of the response, including its head.
 pub(super) fn response_bytes(popped: &Popped) -> usize {
     const HEAD_BYTES: usize = 256;
-    let bytes = |it: &Delivered| Delivered::response_bytes(&it.partition, &it.payload);
-    HEAD_BYTES + popped.messages.iter().map(bytes).sum::<usize>()
+    HEAD_BYTES + popped.messages.response_bytes()
 }
 
 pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
@@ -91,40 +91,11 @@ pub(super) fn write_members(popped: &Popped, out: &mut BytesMut) {
     put(out, "\"queue\":\"");
     put(out, &escape(&popped.queue));
     put(out, "\",\"messages\":[");
-    let mut shared = BytesMut::new();
-    for (index, run) in popped.messages.chunk_by(has_same_metadata).enumerate() {
+    for (index, runs) in popped.messages.runs().chunk_by(has_same_metadata).enumerate() {
         if index > 0 {
             put(out, ",");
         }
-        let start = out.len();
-        let partition = escape(&run[0].partition);
-        // The id is `e:<incarnation>:<partition>:<sequence>`; see `MessageId`.
-        put(out, "{\"id\":\"e:");
-        put_hex(out, popped.incarnation.0);
-        put(out, ":");
-        put(out, &partition);
-        put(out, ":");
-        let id_prefix = start..out.len();
-        put_number(out, run[0].sequence);
-        let start = out.len();
-        put_metadata(&run[0], &partition, out);
-        if run.len() > 1 {
-            shared.clear();
-            for part in [&out[start..], b"},", &out[id_prefix]] {
-                shared.put_slice(part);
-            }
-        }
-        let metadata_bytes = out.len() - start;
-        out.put_slice(&run[0].payload);
-        // Copying the first message's text is much cheaper than formatting it again.
-        for message in &run[1..] {
-            let (metadata, separator) = shared.split_at(metadata_bytes);
-            out.put_slice(separator);
-            put_number(out, message.sequence);
-            out.put_slice(metadata);
-            out.put_slice(&message.payload);
-        }
-        put(out, "}");
+        put_messages(popped.incarnation, runs, out);
     }
     if popped.gap {
         put(out, "],\"gap\":true}");
@@ -133,16 +104,84 @@ pub(super) fn write_members(popped: &Popped, out: &mut BytesMut) {
     }
 }
 
+/// Appends messages that have the same metadata.
+#[inline(always)]
+fn put_messages(incarnation: Incarnation, runs: &[Delivered<Run>], out: &mut BytesMut) {
+    let (start, first) = (out.len(), &runs[0]);
+    let partition = escape(&first.partition);
+    // The id is `e:<incarnation>:<partition>:<sequence>`; see `MessageId`.
+    put(out, "{\"id\":\"e:");
+    put_hex(out, incarnation.0);
+    put(out, ":");
+    put(out, &partition);
+    put(out, ":");
+    let digits_start = out.len() - start;
+    put_number(out, first.sequence);
+    let digits = digits_start..out.len() - start;
+    put_metadata(first, &partition, out);
+    let has_others = runs.len() > 1 || first.payload.count() > 1;
+    let mut envelope = has_others.then(|| Envelope::new(&out[start..], digits, first.sequence));
+    let mut is_first = true;
+    for run in runs {
+        for (payload, sequence) in run.payload.iter().zip(run.sequence..) {
+            if !std::mem::take(&mut is_first)
+                && let Some(envelope) = &mut envelope
+            {
+                out.extend_from_slice(envelope.of(sequence));
+            }
+            out.extend_from_slice(payload);
+        }
+    }
+    put(out, "}");
+}
+
+/// The text between two payloads. Copying it is much cheaper than formatting it again.
+struct Envelope {
+    text: Vec<u8>,
+    /// The place of `sequence` in `text`.
+    digits: Range<usize>,
+    sequence: u64,
+}
+
+impl Envelope {
+    /// `start` is the text of a message up to its payload.
+    fn new(start: &[u8], digits: Range<usize>, sequence: u64) -> Envelope {
+        const END: &[u8] = b"},";
+        let digits = END.len() + digits.start..END.len() + digits.end;
+        Envelope { text: [END, start].concat(), digits, sequence }
+    }
+
+    #[inline]
+    fn of(&mut self, sequence: u64) -> &[u8] {
+        let is_next = sequence == std::mem::replace(&mut self.sequence, sequence) + 1;
+        match &mut self.text[self.digits.end - 1] {
+            digit @ ..b'9' if is_next => *digit += 1,
+            _ => self.write_digits(),
+        }
+        &self.text
+    }
+
+    fn write_digits(&mut self) {
+        let mut buffer = NumBuffer::new();
+        let digits = self.sequence.format_into(&mut buffer).as_bytes();
+        if digits.len() != self.digits.len() {
+            self.text.splice(self.digits.clone(), digits.iter().copied());
+            self.digits.end = self.digits.start + digits.len();
+        }
+        self.text[self.digits.clone()].copy_from_slice(digits);
+    }
+}
+
 /// Whether two messages have the same JSON, apart from their sequence numbers and payloads.
-fn has_same_metadata(left: &Delivered, right: &Delivered) -> bool {
-    let key = |message: &Delivered| {
+fn has_same_metadata(left: &Delivered<Run>, right: &Delivered<Run>) -> bool {
+    let key = |message: &Delivered<Run>| {
         (message.pushed.time().to_unix_us() / 1_000, message.expires_at, message.attempts)
     };
     key(left) == key(right) && Arc::ptr_eq(&left.partition, &right.partition)
 }
 
 /// Appends everything between a message's sequence number and its payload.
-fn put_metadata(message: &Delivered, escaped_partition: &str, out: &mut BytesMut) {
+fn put_metadata(message: &Delivered<Run>, escaped_partition: &str, out: &mut BytesMut) {
     put(out, "\",\"partition\":\"");
     put(out, escaped_partition);
     put(out, "\",\"createdAt\":");
@@ -182,6 +221,14 @@ pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Pop ephemeral messages")
 mod tests {
     use super::*;
     use crate::api::tests::bad_request_text;
+
+    #[test]
+    fn envelope_has_each_sequence_number() {
+        let mut envelope = Envelope::new(b"<7>", 1..2, 7);
+        for sequence in (8..1_200).chain([5, 99_999, 100_000, 3, 4, 6]) {
+            assert_eq!(envelope.of(sequence), format!("}},<{sequence}>").as_bytes());
+        }
+    }
 
     #[test]
     fn integers_are_clamped() {

@@ -100,14 +100,16 @@ fn popped() {
         group: GroupId::default(),
         incarnation: Incarnation(0x9f1),
         auto_ack: false,
-        messages: Vec::new(),
+        messages: Default::default(),
         group_serial: 0,
     };
     let mut out = BytesMut::new();
     pop::write_body(&popped, &mut out);
     assert!(out.ends_with(br#"{"queue":"presence","messages":[]}"#));
     popped.messages =
-        vec![delivered("room-7", r#"{ "n" : 1.0, "n":1e400}"#), delivered("a\"b:\\c", "null")];
+        [delivered("room-7", r#"{ "n" : 1.0, "n":1e400}"#), delivered("a\"b:\\c", "null")]
+            .into_iter()
+            .collect();
     let (status, body) = encode(&Response::Popped(popped));
     assert_eq!(status, 200);
     let created_at = json!(queen_api::timestamp::Timestamp(MonoTime::ZERO.to_unix_us()));

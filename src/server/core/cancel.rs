@@ -81,15 +81,11 @@ impl ShardCore {
             let owner = |partition: &str| routing::owner(tenant, &queue, partition, self.shards);
             let gap_partition = popped.gap_partition.as_deref().unwrap_or(DEFAULT_PARTITION);
             let owner_of_first =
-                owner(popped.messages.first().map_or(gap_partition, |it| &it.partition));
-            let (current, rest) = popped
-                .messages
-                .into_iter()
-                .partition(|message| owner(&message.partition) == owner_of_first);
+                owner(popped.messages.first_partition().map_or(gap_partition, |it| it));
             let part = Popped {
                 charge: Default::default(),
                 queue: Arc::clone(&queue),
-                messages: current,
+                messages: popped.messages.extract(|partition| owner(partition) == owner_of_first),
                 gap_partition: popped.gap_partition.take(),
                 ..popped
             };
@@ -99,7 +95,6 @@ impl ShardCore {
                 self.mesh.send(owner_of_first, Frame::Requeue(Box::new(part)));
             }
             popped.gap = false;
-            popped.messages = rest;
             popped.queue = queue;
         }
         self.retry_missed(now);

@@ -416,7 +416,7 @@ fn drive_shard(number: u16, registry: &Arc<QueueRegistry>, policy: Policy) {
         let pushed = serve(Command::Push(Push {
             queue: queue(),
             partition: PartitionName::DEFAULT,
-            payloads: vec![Bytes::from(vec![b'1'; bytes])],
+            payloads: vec![Bytes::from(vec![b'1'; bytes])].into(),
             ttls_ms: Vec::new(),
         }));
         let allowed = match &pushed {

@@ -80,6 +80,27 @@ fn retained_message_does_not_retain_its_request_body() {
 
 #[test]
 #[ignore = "slow"]
+fn unacked_message_does_not_retain_its_chunk() {
+    let broker = start_broker(Setup::all()[0]);
+    let queue = broker.queue("kept-chunks");
+    queue.configure(json!({"leaseSeconds": 3_600}));
+    let batch = vec![json!("b".repeat(250)); 3_000];
+    let before = broker.resident_bytes();
+    for _ in 0..150 {
+        queue.push(&batch);
+        let popped = queue.pop("batch=3000&group=g").into_iter().enumerate();
+        let acked = popped.filter(|(index, _)| index % 30 != 0).map(|(_, message)| message);
+        queue.ack(Some("g"), &Vec::from_iter(acked));
+    }
+    assert_eq!(queue.held().0, 15_000);
+    // They have 4 MB, and their chunks had 113 MB.
+    eventually_within(Duration::from_secs(20), "the chunks are repacked", || {
+        rss_growth(&broker, before) < 50 * MIB
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn memory_is_reused_when_messages_come_and_go() {
     for &setup in Setup::all() {
         eprintln!("on {setup:?}");

@@ -102,7 +102,7 @@ fn push(queue: &str, partition: &str, payload: &'static str) -> Command<'static>
     Command::Push(Push {
         queue: QueueName::new(queue.to_owned()).expect("valid name"),
         partition: PartitionName::new(partition.to_owned()).expect("valid name"),
-        payloads: vec![Bytes::from_static(payload.as_bytes())],
+        payloads: vec![Bytes::from_static(payload.as_bytes())].into(),
         ttls_ms: Vec::new(),
     })
 }

@@ -133,7 +133,7 @@ fn push_and_reset(shard: &mut Shard, partition: &str, payloads: Vec<Bytes>) -> R
     let push = Push {
         queue: queue(),
         partition: PartitionName::new(partition).expect("valid name"),
-        payloads,
+        payloads: payloads.into(),
         ttls_ms: Vec::new(),
     };
     let mut effects = Vec::new();

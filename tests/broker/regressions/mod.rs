@@ -113,7 +113,7 @@ impl TestShard {
             queen_ephemeral::types::Command::Push(Push {
                 queue: queue(),
                 partition: PartitionName::new(partition).expect("valid name"),
-                payloads,
+                payloads: payloads.into(),
                 ttls_ms: Vec::new(),
             }),
         )

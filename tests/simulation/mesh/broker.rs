@@ -169,12 +169,18 @@ impl Broker {
     ) -> Result<(), RequestError> {
         let (queue, partition) =
             (QueueName::new(queue).unwrap(), PartitionName::new(partition).unwrap());
-        self.call(Command::Push(Push { queue, partition, payloads, ttls_ms: Vec::new() })).map(drop)
+        self.call(Command::Push(Push {
+            queue,
+            partition,
+            payloads: payloads.into(),
+            ttls_ms: Vec::new(),
+        }))
+        .map(drop)
     }
 
     #[track_caller]
     pub(super) fn take(&mut self, pop: Pop<'_>) -> Vec<Bytes> {
-        self.popped(pop).messages.into_iter().map(|it| it.payload).collect()
+        self.popped(pop).messages.iter().map(|it| it.payload).collect()
     }
 
     #[track_caller]

@@ -82,7 +82,8 @@ fn dropped_batch_returns_its_overhead_behind_a_delivered_message() {
             broker.submit(Command::Pop(waiting));
             broker.sleep(1);
             let (queue, partition) = (name("q"), PartitionName::new("a").unwrap());
-            let push = Push { queue, partition, payloads: small(10_000), ttls_ms: ttls_ms.clone() };
+            let push =
+                Push { queue, partition, payloads: small(10_000).into(), ttls_ms: ttls_ms.clone() };
             broker.call(Command::Push(push)).unwrap();
             broker.sleep(500);
             let bytes = broker.mesh.registry.overhead().used_bytes();

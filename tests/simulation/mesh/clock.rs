@@ -8,7 +8,7 @@ use super::broker::{Broker, IDLE_MS, name, pop, small};
 /// Unlike [`Broker::push`], this lets no time pass.
 fn push_at_once(broker: &mut Broker, queue: &str, partition: &str) {
     let (queue, partition) = (name(queue), PartitionName::new(partition).unwrap());
-    let push = Push { queue, partition, payloads: small(1), ttls_ms: Vec::new() };
+    let push = Push { queue, partition, payloads: small(1).into(), ttls_ms: Vec::new() };
     let id = broker.submit(Command::Push(push));
     broker.reply(id).expect("one shard replies at once");
 }
@@ -26,8 +26,8 @@ fn flood_of_pushes_moves_no_timestamp_and_no_deadline() {
     let now = broker.mesh.now;
     push_at_once(&mut broker, "q", "a");
     let popped = broker.popped(pop("q", None, "early"));
-    assert_eq!(popped.messages[0].pushed.time(), now);
-    assert_eq!(popped.messages[0].expires_at, now.ttl_deadline(200));
+    assert_eq!(popped.messages.iter().next().unwrap().pushed.time(), now);
+    assert_eq!(popped.messages.iter().next().unwrap().expires_at, now.ttl_deadline(200));
     broker.sleep(200);
     assert_eq!(broker.take(pop("q", None, "late")).len(), 0);
 }
@@ -40,7 +40,7 @@ fn pushes_at_the_same_time_are_evicted_in_their_order() {
         push_at_once(&mut broker, "q", partition);
     }
     let popped = broker.popped(pop("q", None, "reader"));
-    let mut partitions = Vec::from_iter(popped.messages.iter().map(|it| &*it.partition));
+    let mut partitions = Vec::from_iter(popped.messages.iter().map(|it| it.partition.to_string()));
     partitions.sort_unstable();
     assert_eq!(partitions, ["a", "b", "e", "e"]);
 }

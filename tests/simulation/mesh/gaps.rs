@@ -36,7 +36,8 @@ fn caches(options: &str) -> Vec<Cache> {
 impl Cache {
     fn push(&mut self, ttl_ms: Option<u64>) {
         let partition = PartitionName::new(self.room).unwrap();
-        let push = Push { queue: name("q"), partition, payloads: small(1), ttls_ms: vec![ttl_ms] };
+        let push =
+            Push { queue: name("q"), partition, payloads: small(1).into(), ttls_ms: vec![ttl_ms] };
         self.broker.call(Command::Push(push)).unwrap();
     }
 

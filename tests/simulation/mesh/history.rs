@@ -168,7 +168,7 @@ impl History {
         let key = (popped.generation, popped.group, popped.group_serial);
         let known = *self.positions.entry(key).or_insert(origin.group);
         ensure!(known == origin.group, "{popped:?} for group {origin:?}");
-        for msg in &popped.messages {
+        for msg in popped.messages.iter() {
             let text = std::str::from_utf8(&msg.payload).unwrap_or_default();
             let number: usize = text.trim_end().parse().unwrap_or(usize::MAX);
             ensure!(number < self.messages.len(), "unknown message: {msg:?}");
@@ -213,7 +213,7 @@ impl History {
     }
 
     pub(crate) fn requeue(&mut self, group: usize, popped: &Popped) {
-        for msg in &popped.messages {
+        for msg in popped.messages.iter() {
             let text = std::str::from_utf8(&msg.payload).unwrap_or_default();
             let number: usize = text.trim_end().parse().expect("payload is an index");
             for delivery in &mut self.messages[number].seen[group].deliveries {

@@ -76,7 +76,7 @@ impl World {
         let command = Command::Push(Push {
             queue: QueueName::new(queue).expect("a name"),
             partition: PartitionName::new(partition).expect("a name"),
-            payloads,
+            payloads: payloads.into(),
             ttls_ms: Vec::new(),
         });
         self.submit(core, (TENANT, queue), Kind::Push(push), command).expect("a push");

@@ -1,7 +1,7 @@
 //! Pipelined pushes that reach their shard as one command.
 
 use queen_ephemeral::routing;
-use queen_ephemeral::types::{Command, Push};
+use queen_ephemeral::types::{Command, Payloads, Push};
 use queen_types::{PartitionName, RequestId};
 
 use super::broker::{Broker, IDLE_MS, name, small};
@@ -22,10 +22,13 @@ fn peak_length(followers: u8) -> u64 {
     let push_once = |connection| {
         broker.mesh.now = broker.mesh.now.next_us();
         let request_id = RequestId { core: 1, connection, request: 0, followers, generation: 0 };
+        let (mut payloads, each) =
+            (Payloads::default(), usize::from(MESSAGES) / request_id.requests());
+        (0..=followers).for_each(|_| payloads.append(&mut small(each).into()));
         let push = Push {
             queue: name("q"),
             partition: PartitionName::new(busy.as_str()).unwrap(),
-            payloads: small(MESSAGES.into()),
+            payloads,
             ttls_ms: Vec::new(),
         };
         _ = broker.mesh.cores[1].command(broker.mesh.now, request_id, tenant, Command::Push(push));

@@ -38,13 +38,13 @@ fn push(number: usize) -> Push<'static> {
     Push {
         queue: queue(),
         partition: partition(number),
-        payloads: vec![Bytes::from_static(b"1")],
+        payloads: vec![Bytes::from_static(b"1")].into(),
         ttls_ms: Vec::new(),
     }
 }
 
 fn push_many(count: usize) -> Push<'static> {
-    Push { payloads: vec![Bytes::from_static(b"1"); count], ..push(0) }
+    Push { payloads: vec![Bytes::from_static(b"1"); count].into(), ..push(0) }
 }
 
 fn pop(group: &'static str) -> Pop<'static> {
@@ -212,7 +212,7 @@ impl Driver {
             if popped.messages.is_empty() {
                 return ids.len();
             }
-            for message in popped.messages {
+            for message in popped.messages.iter() {
                 assert!(ids.insert((message.partition, message.sequence)));
             }
         }
@@ -308,7 +308,7 @@ fn concurrent_pushes_evict_the_oldest_with_few_frames() {
     for (cores, producers) in [(2, 64), (5, 64), (24, 64), (24, 800), (64, 200)] {
         let mut driver = Driver::new(cores, 0);
         let numbered = |number: usize| Push {
-            payloads: vec![number.to_string().into()],
+            payloads: vec![number.to_string().into()].into(),
             ..push(number % 256)
         };
         let frames =
@@ -330,9 +330,10 @@ fn concurrent_pushes_evict_the_oldest_with_few_frames() {
         while let Reply::Popped(popped) = driver.call(Command::Pop(pop("a")))
             && !popped.messages.is_empty()
         {
-            kept.extend(popped.messages.into_iter().map(|message| message.payload));
+            kept.extend(popped.messages.iter().map(|message| message.payload));
         }
-        let newest = (producers..LENGTH + producers).flat_map(|number| numbered(number).payloads);
+        let newest = (producers..LENGTH + producers)
+            .flat_map(|number| numbered(number).payloads.to_singles());
         assert_eq!(kept, newest.collect());
         driver.delete_frees_everything();
     }
@@ -504,8 +505,11 @@ fn windowed_pops_do_not_visit_every_partition() {
 fn a_long_partition_is_freed_in_slices() {
     for command in [Command::Reset(queue()), Command::Delete(queue())] {
         let (mut driver, payload) = (Driver::new(1, 0), Arc::<[u8]>::from(*b"1"));
-        let payloads = (0..9_000).map(|_| Bytes::from_owner(Arc::clone(&payload))).collect();
-        driver.call(Command::Push(Push { payloads, ..push(0) }));
+        for _ in 0..3_000 {
+            // A larger batch would be copied into a chunk.
+            let payloads = Vec::from([(); 3].map(|()| Bytes::from_owner(Arc::clone(&payload))));
+            driver.call(Command::Push(Push { payloads: payloads.into(), ..push(0) }));
+        }
         driver.call(command);
         assert_eq!(driver.mesh.registry.broker().used(), 0);
         let remaining = [(); 3].map(|()| {

@@ -6,6 +6,7 @@
 
 mod abandoned;
 mod broker;
+mod chunks;
 mod cleanup;
 mod clock;
 mod cores;

@@ -91,5 +91,10 @@ fn change_to_reject_ends_the_eviction_and_answers_the_push() {
 
 fn push(partition: &str, count: usize) -> Command<'_> {
     let partition = PartitionName::new(partition).unwrap();
-    Command::Push(Push { queue: name("q"), partition, payloads: small(count), ttls_ms: Vec::new() })
+    Command::Push(Push {
+        queue: name("q"),
+        partition,
+        payloads: small(count).into(),
+        ttls_ms: Vec::new(),
+    })
 }

@@ -2,7 +2,7 @@
 //! delays.
 
 use queen_ephemeral::types::{
-    Ack, AckItem, AckStatus, Command, Configure, MessageId, Policy, Push, QueueOptions,
+    Ack, AckItem, AckStatus, Command, Configure, MessageId, Payloads, Policy, Push, QueueOptions,
     WindowBuffer,
 };
 use queen_types::{
@@ -488,12 +488,12 @@ impl Workload {
         let requests = if self.random.chance(15) { self.random.between(2, 5) } else { 1 };
         let location = PartitionKey { tenant, queue, partition };
         let step = self.world.step() + 1;
-        let (mut kinds, mut payloads) = (Vec::new(), Vec::new());
+        let (mut kinds, mut payloads) = (Vec::new(), Payloads::default());
         for _ in 0..requests {
             let widths = Vec::from_iter((0..count).map(|_| self.random.between(6, 30) as usize));
             let (push, added) = self.world.history.push((location, core), step, &widths);
             kinds.push(Kind::Push(push));
-            payloads.extend(added);
+            payloads.append(&mut added.into());
         }
         let command = Command::Push(Push {
             queue: QueueName::new(queue).expect("a name"),

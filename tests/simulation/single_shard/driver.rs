@@ -348,7 +348,7 @@ impl Simulation {
         let command = Command::Push(Push {
             queue: QueueName::new(queue).expect("a name"),
             partition: PartitionName::new(partition).expect("a name"),
-            payloads: payloads.to_vec(),
+            payloads: payloads.to_vec().into(),
             ttls_ms: Vec::new(),
         });
         let (_, reply) = self.command(tenant, command)?;
@@ -643,11 +643,11 @@ impl Simulation {
         let copy = Popped {
             charge: Default::default(),
             queue: Arc::clone(&popped.queue),
-            messages: Vec::new(),
+            messages: Default::default(),
             gap_partition: None,
             ..popped
         };
-        let messages: Vec<_> = popped.messages.iter().map(clone_of).collect();
+        let messages = Vec::from_iter(popped.messages.iter());
         self.core.requeue(self.now, popped);
         self.collect_replies();
         self.model.step += 1;
@@ -704,13 +704,5 @@ impl Simulation {
         }
         ensure!(self.model.waiters.is_empty(), "a pop is still parked");
         self.finish()
-    }
-}
-
-fn clone_of(msg: &queen_ephemeral::types::Delivered) -> queen_ephemeral::types::Delivered {
-    queen_ephemeral::types::Delivered {
-        partition: Arc::clone(&msg.partition),
-        payload: msg.payload.clone(),
-        ..*msg
     }
 }

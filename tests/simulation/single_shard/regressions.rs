@@ -83,7 +83,7 @@ impl Core {
         let command = Command::Push(Push {
             queue: QueueName::new("q").expect("a name"),
             partition: PartitionName::new(partition).expect("a name"),
-            payloads: payloads.iter().map(|&payload| Bytes::from(payload)).collect(),
+            payloads: Vec::from_iter(payloads.iter().map(|&payload| Bytes::from(payload))).into(),
             ttls_ms: Vec::new(),
         });
         let reply = self.command(command);
@@ -177,7 +177,10 @@ fn requeue_does_not_rewind_cursor() {
     let second = core.pop(Some("a"), "g", 1);
     core.requeue(first);
     let again = core.pop(Some("a"), "g", 1);
-    assert_eq!((texts(&again), again.messages[0].attempts), (vec!["1".to_owned()], 1));
+    assert_eq!(
+        (texts(&again), again.messages.iter().next().unwrap().attempts),
+        (vec!["1".to_owned()], 1)
+    );
     core.complete(&second, "g");
     assert!(core.pop(Some("a"), "g", 9).messages.is_empty());
     assert!(core.take_replies().is_empty());

@@ -182,7 +182,8 @@ impl Model {
             });
         let short = total < consumer.batch && !may_end_early;
         let mut plan = Plan::default();
-        let mut rest = popped.messages.as_slice();
+        let messages = Vec::from_iter(popped.messages.iter());
+        let mut rest = messages.as_slice();
         while let Some(first) = rest.first() {
             let same = |msg: &&Delivered| msg.partition == first.partition;
             let (chunk, others) = rest.split_at(rest.iter().take_while(same).count());
@@ -219,9 +220,9 @@ impl Model {
             Some(requested) => requested == partition,
             None => true,
         };
-        let mut partitions = popped.messages.iter().map(|msg| &msg.partition);
+        let mut partitions = popped.messages.iter().map(|msg| msg.partition);
         ensure!(
-            partitions.all(|partition| requested(partition)),
+            partitions.all(|partition| requested(&partition)),
             "messages of a partition that was not asked for"
         );
         if consumer.partition.is_none() {

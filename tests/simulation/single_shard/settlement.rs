@@ -79,8 +79,8 @@ impl Model {
         let Some(queue) = self.find_by_id(queue_id) else {
             return;
         };
-        for message in &popped.messages {
-            self.unpin(queue, message, popped.auto_ack);
+        for message in popped.messages.iter() {
+            self.unpin(queue, &message, popped.auto_ack);
         }
     }
 
@@ -254,10 +254,10 @@ impl Model {
         }
         let queue = self.queue_of(waiter);
         let wants = |older: &&Waiter| {
-            let mut partitions = popped.messages.iter().map(|msg| &*msg.partition);
+            let mut partitions = popped.messages.iter().map(|msg| msg.partition);
             older.queue_id == waiter.queue_id
                 && older.group == waiter.group
-                && partitions.any(|name| older.partition.as_ref().is_none_or(|p| p == name))
+                && partitions.any(|name| older.partition.as_ref().is_none_or(|p| **p == *name))
         };
         let older = self.waiters[..at].iter().find(wants);
         ensure!(older.is_none(), "{waiter:?} was served before the older {older:?}");

@@ -291,7 +291,7 @@ impl Workload {
 
     fn push(&mut self, tenant: TenantId, queue: &str) -> Result<(), String> {
         let partition = self.partition();
-        let count = *self.random.skewed(&[1, 2, 3, 0, 5, 8]);
+        let count = *self.random.skewed(&[1, 2, 3, 0, 5, 8, 20]);
         let payloads: Vec<Bytes> = (0..count)
             .map(|_| {
                 self.payloads += 1;

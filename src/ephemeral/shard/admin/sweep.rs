@@ -154,7 +154,7 @@ mod tests {
             Command::Push(Push {
                 queue: queue(),
                 partition: PartitionName::new(name.as_str()).unwrap(),
-                payloads: vec![bytes::Bytes::from_static(b"1")],
+                payloads: vec![bytes::Bytes::from_static(b"1")].into(),
                 ttls_ms: Vec::new(),
             })
         });

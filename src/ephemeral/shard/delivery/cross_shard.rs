@@ -15,7 +15,7 @@ use crate::shard::event::Event;
 use crate::shard::keys::{RingSelector, WaiterId};
 use crate::shard::partition::TakeParams;
 use crate::shard::store::Store;
-use crate::types::{CrossShardPop, Delivered, Popped, Reply, ShardMessage};
+use crate::types::{CrossShardPop, Deliveries, Popped, Reply, ShardMessage};
 use queen_types::RequestId;
 
 /// The request details needed to send a pop to other shards.
@@ -57,7 +57,7 @@ pub(crate) fn start_cross_shard_pop(
     let first = next_shard_in(shards, requester.first.unwrap_or(group.next_shard));
     let first = first.expect("a shard is ready");
     group.next_shard = (first + 1) % store.settings.shards;
-    let mut messages = Vec::new();
+    let mut messages = Deliveries::default();
     if first == this_shard {
         messages = take_batch(store, event, selector, take, None);
         shards &= !(1 << this_shard);
@@ -117,7 +117,7 @@ pub(super) fn reply_or_send_on(
     event: &mut Event<'_>,
     selector: RingSelector,
     take: TakeParams,
-    messages: Vec<Delivered>,
+    messages: Deliveries,
     owners: u64,
     requester: Requester,
 ) {

@@ -3,43 +3,32 @@
 use super::wake::wake_waiters;
 use crate::shard::event::Event;
 use crate::shard::keys::RingId;
-use crate::shard::partition::Progress;
+use crate::shard::partition::{Progress, Settlement};
 use crate::shard::store::Store;
 use crate::shard::store::rings::RingOutcome;
-use crate::types::{AckOutcome, AckStatus, GroupId};
+use crate::types::{AckOutcome, GroupId};
 use queen_types::limits;
 
-/// Settles leases of one ring, each given by its sequence, its new status and the attempts that it
-/// must have. They share one update of the counters that all cores write, which frees their room.
+/// Settles leases of one ring, and passes each outcome and its number of acks to `on_outcomes`.
+/// They share one update of the counters that all cores write, which frees their room.
 /// Stops after a redelivery, so that a waiter gets that before the next lease is settled.
 pub(crate) fn settle(
     store: &mut Store,
     event: &mut Event<'_>,
     ring: RingId,
     group: GroupId,
-    leases: impl IntoIterator<Item = (u64, AckStatus, Option<u32>)>,
-    mut on_outcome: impl FnMut(AckOutcome),
+    acks: impl IntoIterator<Item = Settlement>,
+    mut on_outcomes: impl FnMut(AckOutcome, usize),
 ) {
     let (now, options) = (event.now, store.ring_options(store.rings[ring].queue));
     let RingOutcome { redelivered, .. } = store.with_ring(ring, |ring, changes| {
         ring.touched = now;
-        for (sequence, status, attempts) in leases {
-            if let Some(attempts) = attempts
-                && let Some(lease) = ring.cursors[group].lease(sequence)
-                && lease.attempts != attempts
-            {
-                on_outcome(AckOutcome::Unknown);
-                continue;
-            }
-            on_outcome(match ring.settle(now, options, group, sequence, status, changes) {
-                AckOutcome::Unknown if status == AckStatus::Completed && attempts.is_none() => {
-                    ring.complete_late(now, options, group, sequence, changes)
-                }
-                outcome => outcome,
-            });
-            if !changes.redelivered.is_empty() {
-                break;
-            }
+        let mut acks = acks.into_iter().peekable();
+        while changes.redelivered.is_empty()
+            && let Some((outcome, count)) =
+                ring.settle_next(now, options, group, &mut acks, changes)
+        {
+            on_outcomes(outcome, count);
         }
     });
     store.report_use(now, ring, group);

@@ -7,7 +7,7 @@ use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingSelector, WaiterId};
 use crate::shard::partition::{ResponseSize, TakeLimits, TakeParams};
 use crate::shard::store::Store;
-use crate::types::Delivered;
+use crate::types::Deliveries;
 
 /// The cost of a ring that has nothing to deliver, in the unit of [`limits::EXPIRE_STEP_MAX`].
 const EMPTY_RING_STEPS: usize = 8;
@@ -19,8 +19,8 @@ pub(crate) fn take_batch(
     selector: RingSelector,
     take: TakeParams,
     waiter: Option<WaiterId>,
-) -> Vec<Delivered> {
-    let mut delivered = Vec::new();
+) -> Deliveries {
+    let mut delivered = Deliveries::default();
     begin_take(store, event, selector.queue, take, &delivered);
     limit_leases(store, event, selector.queue, take);
     match selector.ring {
@@ -33,7 +33,7 @@ pub(crate) fn take_batch(
         }
         None => take_round_robin(store, event, selector.queue, take, waiter, &mut delivered),
     }
-    store.traffic().count_popped(event.now, selector.queue, &delivered);
+    store.traffic().count_popped(event.now, selector.queue, &delivered, 0);
     delivered
 }
 
@@ -43,7 +43,7 @@ pub(crate) fn begin_take(
     event: &mut Event<'_>,
     queue: QueueId,
     take: TakeParams,
-    taken: &[Delivered],
+    taken: &Deliveries,
 ) {
     let allowed_bytes = store.responses.allowed_bytes(&store.queues[queue], take.peer, taken);
     event.response_size = ResponseSize::new(allowed_bytes);
@@ -63,7 +63,7 @@ pub(crate) fn take_from_ring(
     event: &mut Event<'_>,
     ring: RingId,
     take: TakeParams,
-    delivered: &mut Vec<Delivered>,
+    delivered: &mut Deliveries,
 ) {
     let ring_options = store.ring_options(store.rings[ring].queue);
     let mut left = TakeLimits { steps: event.pop_steps, size: event.response_size };
@@ -104,7 +104,7 @@ pub(crate) fn take_round_robin(
     queue: QueueId,
     take: TakeParams,
     waiter: Option<WaiterId>,
-    delivered: &mut Vec<Delivered>,
+    delivered: &mut Deliveries,
 ) {
     let group = take.group;
     let visits = store.queues[queue].groups[group].ready.len();

@@ -12,7 +12,7 @@ use crate::shard::queue::SHORT_READY_LIST;
 use crate::shard::store::Store;
 use crate::shard::store::deadlines::DeadlineKind;
 use crate::shard::store::waiters::Waiter;
-use crate::types::{GroupId, Reply};
+use crate::types::{Deliveries, GroupId, Reply};
 
 /// The cost of responding to a waiter, in `Event::pop_steps`.
 const RESPONSE_STEPS: usize = 4;
@@ -242,6 +242,7 @@ pub(crate) fn reopen_windows(store: &mut Store, event: &mut Event<'_>, queue: Qu
 
 pub(crate) fn reply_empty(store: &mut Store, event: &mut Event<'_>, waiter_id: WaiterId) {
     let waiter = store.unpark(event.now, waiter_id).expect("waiter is parked");
-    let reply = Reply::Popped(store.popped(waiter.selector, waiter.take_params(), Vec::new()));
+    let reply =
+        Reply::Popped(store.popped(waiter.selector, waiter.take_params(), Deliveries::default()));
     event.reply(waiter.request_id, reply);
 }

@@ -1,6 +1,7 @@
 //! A *cursor* is a consumer group's position, leases and pending redeliveries in one ring (partition).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use super::garbage::Garbage;
 use super::leases::{Lease, Leases};
@@ -100,8 +101,18 @@ impl Cursor {
         table(self.lease_count(), LEASE_BYTES) + table(self.redeliveries.len(), REDELIVERY_BYTES)
     }
 
-    pub(crate) fn add_lease(&mut self, sequence: u64, lease: Lease) {
-        self.leases.get_or_insert_default().insert(sequence, lease);
+    pub(crate) fn add_leases(&mut self, sequences: Range<u64>, lease: Lease) {
+        self.leases.get_or_insert_default().insert(sequences, lease);
+    }
+
+    /// Returns the messages that share the lease of this one, if they were taken as a run.
+    pub(super) fn leased_run(&self, sequence: u64) -> Option<(Range<u64>, Lease)> {
+        self.leases.as_ref()?.run_at(sequence)
+    }
+
+    /// Ends the leases of a part of a [`Self::leased_run`].
+    pub(super) fn remove_leased_run(&mut self, sequences: Range<u64>) {
+        self.leases.as_mut().expect("they are leased").remove_run(sequences);
     }
 
     pub(crate) fn remove_lease(&mut self, sequence: u64) -> Option<Lease> {

@@ -1,7 +1,10 @@
 //! The leases of one consumer group in one ring (partition), by sequence number and by deadline.
+//!
+//! Messages that were taken as a run share one entry, which an ack in its middle splits.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::ops::Range;
 
 use hashbrown::HashMap;
 
@@ -28,36 +31,74 @@ pub(super) struct Leases {
     hashed: HashMap<u64, Lease>,
     /// Min-heap of (deadline, sequence, delivery). Entries of settled leases are removed lazily.
     expiries: BinaryHeap<Reverse<(MonoTime, u64, u64)>>,
-    /// The leases that were added while `hashed` was full.
-    overflow: BTreeMap<u64, Lease>,
-    overflow_expiries: BTreeSet<(MonoTime, u64)>,
+    /// Runs, and the leases that were added while `hashed` was full. The key is the end of a run and
+    /// the value has its start, so acks in order change the entry in place.
+    runs: BTreeMap<u64, (u64, Lease)>,
+    /// The deadline and the key of each run.
+    run_expiries: BTreeSet<(MonoTime, u64)>,
+    /// The number of messages in `runs`.
+    in_runs: usize,
 }
 
 impl Leases {
     pub(super) fn len(&self) -> usize {
-        self.hashed.len() + self.overflow.len()
+        self.hashed.len() + self.in_runs
     }
 
     pub(super) fn get(&self, sequence: u64) -> Option<Lease> {
-        self.hashed.get(&sequence).or_else(|| self.overflow.get(&sequence)).copied()
+        self.hashed.get(&sequence).copied().or_else(|| Some(self.run_at(sequence)?.1))
     }
 
-    pub(super) fn insert(&mut self, sequence: u64, lease: Lease) {
-        let before = if self.hashed.len() < HASHED_MAX {
-            self.expiries.push(Reverse((lease.deadline, sequence, lease.delivery)));
-            self.hashed.insert(sequence, lease)
+    /// Returns the run that has this message.
+    #[inline]
+    pub(super) fn run_at(&self, sequence: u64) -> Option<(Range<u64>, Lease)> {
+        if self.in_runs == 0 {
+            return None;
+        }
+        let (&end, &(start, lease)) = self.runs.range(sequence.checked_add(1)?..).next()?;
+        (start <= sequence).then_some((start..end, lease))
+    }
+
+    pub(super) fn insert(&mut self, mut sequences: Range<u64>, lease: Lease) {
+        let Range { start, end } = sequences;
+        debug_assert!(sequences.all(|it| self.get(it).is_none()), "a message is leased twice");
+        if end - start == 1 && self.hashed.len() < HASHED_MAX {
+            self.expiries.push(Reverse((lease.deadline, start, lease.delivery)));
+            let before = self.hashed.insert(start, lease);
+            assert!(before.is_none(), "{start} was leased twice to one group");
         } else {
-            self.overflow_expiries.insert((lease.deadline, sequence));
-            self.overflow.insert(sequence, lease)
-        };
-        assert!(before.is_none(), "{sequence} was leased twice to one group");
+            self.in_runs += (end - start) as usize;
+            self.insert_run(start..end, lease);
+        }
+    }
+
+    fn insert_run(&mut self, Range { start, end }: Range<u64>, lease: Lease) {
+        self.run_expiries.insert((lease.deadline, end));
+        let before = self.runs.insert(end, (start, lease));
+        assert!(before.is_none(), "{} was leased twice to one group", end - 1);
+    }
+
+    /// Ends the leases of messages that belong to one run.
+    pub(super) fn remove_run(&mut self, sequences: Range<u64>) {
+        let (&end, entry) = self.runs.range_mut(sequences.end..).next().expect("they are leased");
+        let (start, lease) = *entry;
+        assert!(start <= sequences.start, "they belong to several runs");
+        entry.0 = sequences.end;
+        self.in_runs -= (sequences.end - sequences.start) as usize;
+        if sequences.end == end {
+            self.runs.remove(&end);
+            self.run_expiries.remove(&(lease.deadline, end));
+        }
+        if start < sequences.start {
+            self.insert_run(start..sequences.start, lease);
+        }
     }
 
     pub(super) fn remove(&mut self, sequence: u64) -> Option<Lease> {
         let Leases { hashed, expiries, .. } = self;
         let Some(lease) = hashed.remove(&sequence) else {
-            let lease = self.overflow.remove(&sequence)?;
-            self.overflow_expiries.remove(&(lease.deadline, sequence));
+            let (_, lease) = self.run_at(sequence)?;
+            self.remove_run(sequence..sequence + 1);
             return Some(lease);
         };
         if expiries.len() > 64 && expiries.len() > 4 * hashed.len() {
@@ -78,7 +119,8 @@ impl Leases {
         }
         let hashed =
             self.expiries.peek().map(|&Reverse((deadline, sequence, _))| (deadline, sequence));
-        hashed.into_iter().chain(self.overflow_expiries.first().copied()).min()
+        let run = self.run_expiries.first().map(|(deadline, end)| (*deadline, self.runs[end].0));
+        hashed.into_iter().chain(run).min()
     }
 
     pub(super) fn shrink(&mut self) {
@@ -87,7 +129,7 @@ impl Leases {
     }
 
     pub(super) fn discard(self, garbage: &mut Garbage) {
-        garbage.add(self.overflow.len(), self.overflow.into_iter().zip(self.overflow_expiries));
+        garbage.add(self.runs.len(), self.runs.into_iter().zip(self.run_expiries));
     }
 }
 
@@ -108,7 +150,10 @@ mod tests {
         let mut expected = BTreeSet::new();
         for sequence in 0..3 * HASHED_MAX as u64 {
             let deadline = MonoTime::from_us(sequence % 97);
-            leases.insert(sequence, Lease { deadline, attempts: 1, delivery: sequence });
+            leases.insert(
+                sequence..sequence + 1,
+                Lease { deadline, attempts: 1, delivery: sequence },
+            );
             expected.insert((deadline, sequence));
         }
         assert!(leases.hashed.capacity() < 2 * HASHED_MAX);
@@ -117,5 +162,24 @@ mod tests {
             assert_eq!(leases.get(sequence).unwrap(), leases.remove(sequence).unwrap());
         }
         assert_eq!((leases.len(), leases.next_end()), (0, None));
+    }
+
+    #[test]
+    fn removal_splits_a_run() {
+        let lease =
+            |delivery| Lease { deadline: MonoTime::from_us(delivery), attempts: 1, delivery };
+        let mut leases = Leases::default();
+        leases.insert(10..20, lease(2));
+        leases.insert(20..30, lease(1));
+        leases.remove_run(13..16);
+        assert_eq!((leases.remove(19), leases.remove(20)), (Some(lease(2)), Some(lease(1))));
+        assert_eq!((leases.remove(14), leases.remove(u64::MAX)), (None, None));
+        let leased = Vec::from_iter((0..40).filter(|&sequence| leases.get(sequence).is_some()));
+        assert!(leased.iter().copied().eq((10..13).chain(16..19).chain(21..30)));
+        assert_eq!(leases.len(), leased.len());
+        assert_eq!(leases.run_at(11), Some((10..13, lease(2))));
+        assert_eq!(leases.next_end(), Some((MonoTime::from_us(1), 21)));
+        leases.remove_run(21..30);
+        assert_eq!(leases.next_end(), Some((MonoTime::from_us(2), 10)));
     }
 }

@@ -7,10 +7,11 @@
 //! | Concern | Modules |
 //! |---|---|
 //! | Delivery, expiry and eviction | `ring`, `operation` |
-//! | Message storage | `slots`, `segmented`, `ttl_index` |
+//! | Message storage | `slots`, `chunks`, `segmented`, `ttl_index` |
 //! | Consumer groups | `cursor`, `cursors`, `dormant`, `leases` |
 //! | Removed messages | `dropped`, `garbage` |
 
+mod chunks;
 mod cursor;
 mod cursors;
 mod dormant;
@@ -28,5 +29,5 @@ pub(crate) use self::garbage::Garbage;
 pub(crate) use self::operation::{
     Changes, Progress, ResponseSize, RingOptions, TakeLimits, TakeParams,
 };
-pub(crate) use self::ring::{Abandoned, Ring, RingCheckpoint};
+pub(crate) use self::ring::{Abandoned, Ring, RingCheckpoint, Settlement};
 pub(crate) use self::slots::{LingerTotal, SlotState};

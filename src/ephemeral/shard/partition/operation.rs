@@ -1,5 +1,7 @@
 //! The arguments and results of operations on a ring (partition).
 
+use std::ops::Range;
+
 use crate::types::{Amount, DropCounts, EffectiveOptions, GroupId, PushStamp};
 use queen_types::PeerSlot;
 
@@ -99,7 +101,7 @@ pub(crate) struct Changes {
     pub(crate) unreserved: Amount,
     pub(crate) dropped: DropCounts,
     /// Sequence numbers of the messages that started to linger.
-    pub(crate) lingered: Vec<u64>,
+    pub(crate) lingered: Vec<Range<u64>>,
     /// Groups for which messages became available again.
     pub(crate) redelivered: Vec<GroupId>,
 }

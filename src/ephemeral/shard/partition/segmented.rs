@@ -38,56 +38,74 @@ impl<T> SegmentedDeque<T> {
         self.first.capacity() + self.rest.as_ref().map_or(0, |rest| rest.len() * SEGMENT_ENTRIES)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn get(&self, index: usize) -> Option<&T> {
-        match index.checked_sub(self.first.len()) {
-            None => self.first.get(index),
-            Some(index) => {
-                self.rest.as_ref()?.get(index / SEGMENT_ENTRIES)?.get(index % SEGMENT_ENTRIES)
-            }
-        }
+        let Some(index) = index.checked_sub(self.first.len()) else {
+            return self.first.get(index);
+        };
+        self.rest.as_ref()?.get(index / SEGMENT_ENTRIES)?.get(index % SEGMENT_ENTRIES)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn get_mut(&mut self, index: usize) -> Option<&mut T> {
-        match index.checked_sub(self.first.len()) {
-            None => self.first.get_mut(index),
-            Some(index) => self
-                .rest
-                .as_mut()?
-                .get_mut(index / SEGMENT_ENTRIES)?
-                .get_mut(index % SEGMENT_ENTRIES),
-        }
+        let Some(index) = index.checked_sub(self.first.len()) else {
+            return self.first.get_mut(index);
+        };
+        self.rest.as_mut()?.get_mut(index / SEGMENT_ENTRIES)?.get_mut(index % SEGMENT_ENTRIES)
     }
 
+    /// Returns the entries from `index` on, as far as they are contiguous in memory.
     #[inline]
+    pub(super) fn slice_from(&self, index: usize) -> &[T] {
+        let (front, back) = self.first.as_slices();
+        let Some(index) = index.checked_sub(front.len()) else {
+            return &front[index..];
+        };
+        let Some(index) = index.checked_sub(back.len()) else {
+            return &back[index..];
+        };
+        let segment = self.rest.as_ref().and_then(|rest| rest.get(index / SEGMENT_ENTRIES));
+        segment.and_then(|it| it.get(index % SEGMENT_ENTRIES..)).unwrap_or_default()
+    }
+
+    #[inline(always)]
     pub(super) fn push_back(&mut self, entry: T) {
         if self.rest.is_none() && self.first.len() < SEGMENT_ENTRIES {
             self.first.push_back(entry);
-            return;
+        } else {
+            self.last_segment().push(entry);
         }
+    }
+
+    /// Returns a segment after the first that has room.
+    #[inline(never)]
+    fn last_segment(&mut self) -> &mut Vec<T> {
         let rest = self.rest.get_or_insert_default();
         if rest.back().is_none_or(|last| last.len() == SEGMENT_ENTRIES) {
             rest.push_back(Vec::with_capacity(SEGMENT_ENTRIES));
         }
-        rest.back_mut().expect("added above").push(entry);
+        rest.back_mut().expect("added above")
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn pop_front(&mut self) -> Option<T> {
         let entry = self.first.pop_front();
-        if self.first.is_empty()
-            && let Some(rest) = &mut self.rest
-        {
-            self.first = rest.pop_front().expect("never empty").into();
-            self.rest.take_if(|rest| rest.is_empty());
+        if self.first.is_empty() && self.rest.is_some() {
+            self.advance_segment();
         }
         entry
     }
 
+    #[cold]
+    fn advance_segment(&mut self) {
+        self.first =
+            self.rest.as_mut().and_then(|rest| rest.pop_front()).expect("not empty").into();
+        self.rest.take_if(|rest| rest.is_empty());
+    }
+
     /// Preallocates for `capacity` entries, up to one segment.
     pub(super) fn grow_to(&mut self, capacity: usize) {
-        self.first.reserve_exact(capacity.min(SEGMENT_ENTRIES) - self.first.len());
+        self.first.reserve_exact(capacity.min(SEGMENT_ENTRIES).saturating_sub(self.first.len()));
     }
 
     pub(super) fn shrink_to(&mut self, capacity: usize) {
@@ -124,6 +142,11 @@ mod tests {
             assert!(deque.capacity() <= 2 * stored.len() + 1);
             assert_eq!(deque.len(), stored.len());
             assert!(deque.iter_from(0).copied().eq(stored.clone()));
+            for (index, entry) in stored.clone().enumerate().step_by(999) {
+                let slice = deque.slice_from(index);
+                assert_eq!((slice[0], slice[slice.len() - 1]), (entry, entry + slice.len() - 1));
+            }
+            assert!(deque.slice_from(stored.len()).is_empty());
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::shard::event::{Effect, Event};
 use crate::shard::keys::RingSelector;
-use crate::shard::partition::Ring;
+use crate::shard::partition::{Ring, Settlement};
 use crate::shard::{Shard, delivery, lookup};
 use crate::types::{Ack, AckOutcome, AckStatus, IdPrefix, MessageId, Popped, Reply};
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
@@ -44,10 +44,11 @@ impl Shard {
                 {
                     let prefix = IdPrefix::of(&item.id);
                     let run = items.iter().map_while(|it| {
-                        Some((prefix.sequence_of(&it.id)?, it.status, it.attempts))
+                        let sequence = prefix.sequence_of(&it.id)?;
+                        Some(Settlement { sequence, status: it.status, attempts: it.attempts })
                     });
-                    delivery::settle(&mut self.store, event, ring, group, run, |outcome| {
-                        outcomes.push(outcome)
+                    delivery::settle(&mut self.store, event, ring, group, run, |outcome, count| {
+                        outcomes.extend(std::iter::repeat_n(outcome, count));
                     });
                 }
                 _ => outcomes.push(AckOutcome::Unknown),
@@ -86,7 +87,7 @@ impl Shard {
                 .and_then(|it| self.store.find_ring_of(queue, &it, popped.group));
             self.store.set_gap(RingSelector { ring, ..selector });
         }
-        for message in popped.messages {
+        for message in popped.messages.iter() {
             let Some(ring) = self.store.find_ring_of(queue, &message.partition, popped.group)
             else {
                 // The ring or the cursor has been removed because it was unused.

@@ -81,7 +81,7 @@ impl Shard {
         let before = messages.len();
         let youngest = Some(WaiterId::YOUNGEST);
         delivery::take_round_robin(&mut self.store, event, queue, take, youngest, messages);
-        self.store.traffic().count_popped(event.now, queue, &messages[before..]);
+        self.store.traffic().count_popped(event.now, queue, messages, before);
         let local = &self.store.queues[queue];
         let more = !local.groups[*group].ready.is_empty();
         if more && !local.has_window() {

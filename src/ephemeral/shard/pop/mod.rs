@@ -18,7 +18,7 @@ use crate::shard::queue::LocalQueue;
 use crate::shard::store::overhead::WAITER_BYTES;
 use crate::shard::store::waiters::Waiter;
 use crate::shard::{Shard, delivery, lookup};
-use crate::types::{Pop, Popped, Reply};
+use crate::types::{Deliveries, Pop, Popped, Reply};
 use queen_types::{RequestError, RequestId, TenantId};
 
 /// Half of the shortest idle time. A group that has popped more recently cannot be abandoned.
@@ -96,7 +96,8 @@ impl Shard {
             peer: request_id.peer(),
         };
         if pop.batch == 0 {
-            return PopAttempt::Done(Reply::Popped(self.store.popped(selector, take, Vec::new())));
+            let popped = self.store.popped(selector, take, Deliveries::default());
+            return PopAttempt::Done(Reply::Popped(popped));
         }
         let wait_ms = pop.wait_ms.unwrap_or(0);
         let windowed = pop.wait_ms.is_some() && self.store.queues[selector.queue].has_window();

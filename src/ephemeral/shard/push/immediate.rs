@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingSelector};
-use crate::shard::partition::TakeParams;
+use crate::shard::partition::{Settlement, TakeParams};
 use crate::shard::{Shard, delivery, lookup};
-use crate::types::{AckStatus, Amount, Delivered, MessageTtl, Popped, Push, Reply, ShardMessage};
+use crate::types::{AckStatus, Amount, Deliveries, MessageTtl, Popped, Push, Reply, ShardMessage};
 use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, limits};
 
 impl Shard {
@@ -64,7 +64,7 @@ impl Shard {
                 batch: limits::BATCH_ITEMS_MAX,
                 peer: None,
             };
-            let mut messages = Vec::new();
+            let mut messages = Deliveries::default();
             delivery::begin_take(&self.store, event, queue, take, &messages);
             delivery::take_from_ring(&mut self.store, event, ring, take, &mut messages);
             if !messages.is_empty() {
@@ -86,20 +86,18 @@ impl Shard {
     pub(crate) fn on_offer(&mut self, event: &mut Event<'_>, from: u16, mut offer: Popped) {
         let mut consumed = Vec::new();
         let queue = lookup::find_group_of(&mut self.store, event, &offer);
-        let mut messages = std::mem::take(&mut offer.messages).into_iter();
+        let mut messages = Vec::from_iter(offer.messages.iter()).into_iter();
         while let Some(queue) = queue
             && let Some(newest) = messages.as_slice().last()
             && let Some(&oldest) = self.store.queues[queue].groups[offer.group].waiters.first()
             && oldest.since() <= newest.pushed.time()
         {
             let waiter = self.store.unpark(event.now, oldest).expect("waiter is parked");
-            let batch: Vec<Delivered> = messages.by_ref().take(waiter.batch as usize).collect();
+            let batch: Deliveries = messages.by_ref().take(waiter.batch as usize).collect();
             if waiter.auto_ack {
-                consumed.extend(
-                    batch.iter().map(|message| (Arc::clone(&message.partition), message.sequence)),
-                );
+                consumed.extend(batch.iter().map(|message| (message.partition, message.sequence)));
             }
-            self.store.traffic().count_popped(event.now, queue, &batch);
+            self.store.traffic().count_popped(event.now, queue, &batch, 0);
             self.store.traffic().record_poller(
                 event.now,
                 queue,
@@ -138,8 +136,12 @@ impl Shard {
             if let Some(ring) =
                 queue.and_then(|queue| self.store.find_ring_of(queue, partition, unused.group))
             {
-                let lease = (*sequence, AckStatus::Completed, None);
-                delivery::settle(&mut self.store, event, ring, unused.group, [lease], drop);
+                let ack = Settlement {
+                    sequence: *sequence,
+                    status: AckStatus::Completed,
+                    attempts: None,
+                };
+                delivery::settle(&mut self.store, event, ring, unused.group, [ack], |_, _| ());
             }
         }
         self.requeue_messages(event, unused);

@@ -28,7 +28,7 @@ impl Shard {
             let mut first = Push {
                 queue: push.queue.clone(),
                 partition: push.partition.clone(),
-                payloads: push.payloads.drain(..messages_each).collect(),
+                payloads: push.payloads.take_first(messages_each),
                 ttls_ms: Vec::new(),
             };
             self.push_and_reply(event, request_id.nth(0), tenant, &mut first);

@@ -35,7 +35,7 @@ fn messages(queue: &str, count: usize) -> Push<'_> {
     Push {
         queue: name(queue),
         partition: PartitionName::new(DEFAULT_PARTITION).unwrap(),
-        payloads: vec![Bytes::from_static(b"1"); count],
+        payloads: vec![Bytes::from_static(b"1"); count].into(),
         ttls_ms: Vec::new(),
     }
 }
@@ -165,7 +165,8 @@ impl Test {
 
     /// Pushes as many payload bytes as the broker has.
     fn fill_memory(&mut self) {
-        let push = Push { payloads: vec![vec![b'1'; 1 << 20].into(); 8], ..messages("large", 0) };
+        let push =
+            Push { payloads: vec![vec![b'1'; 1 << 20].into(); 8].into(), ..messages("large", 0) };
         self.call("large", Command::Push(push)).unwrap();
         self.advance(100);
     }

@@ -82,8 +82,8 @@ impl Store {
     }
 
     /// Reserves capacity for a message that becomes live again. That never evicts another.
-    pub(super) fn reserve_for_revival(&self, queue: QueueId, payload: &[u8]) -> bool {
-        let bytes = payload.len() as u64;
+    pub(super) fn reserve_for_revival(&self, queue: QueueId, bytes: usize) -> bool {
+        let bytes = bytes as u64;
         let local = &self.queues[queue];
         // A removed queue is treated as full.
         if local.reserve(1, bytes) != Ok(true) {

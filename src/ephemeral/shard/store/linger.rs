@@ -5,6 +5,7 @@
 //! With tenancy each tenant has its own FIFO, and evicts only its own messages.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use hashbrown::{HashMap, HashSet};
 
@@ -17,10 +18,12 @@ use queen_types::{TenantId, fits_fair_share};
 /// slots count towards that limit, and must leave room for pushes.
 const GRANT_DIVISOR: u64 = 4;
 
+/// Messages that started to linger together, and are evicted together with all older ones of their ring.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LingerEntry {
     pub(crate) ring: RingRef,
-    pub(crate) sequence: u64,
+    pub(crate) first: u64,
+    pub(crate) last: u64,
 }
 
 #[derive(Debug, Default)]
@@ -64,10 +67,10 @@ impl Linger {
 
     /// Adds messages that [`Self::account`] has already counted.
     #[inline]
-    pub(crate) fn push(&mut self, queue: &SharedQueue, ring: RingRef, sequences: &[u64]) {
+    pub(crate) fn push(&mut self, queue: &SharedQueue, ring: RingRef, runs: &[Range<u64>]) {
         if let Some(fifo) = self.fifo(queue) {
-            for &sequence in sequences {
-                fifo.entries.push_back(LingerEntry { ring, sequence });
+            for run in runs {
+                fifo.entries.push_back(LingerEntry { ring, first: run.start, last: run.end - 1 });
             }
         }
     }
@@ -87,7 +90,7 @@ impl Linger {
         self.all.total
     }
 
-    /// Returns the next message to evict while the total exceeds the cap, or the tenant its limits.
+    /// Returns the next messages to evict while the total exceeds the cap, or the tenant its limits.
     #[inline]
     pub(crate) fn pop_excess(&mut self, queue: &SharedQueue) -> Option<LingerEntry> {
         let total = self.all.total.bytes;
@@ -101,21 +104,23 @@ impl Linger {
         if fits { None } else { fifo.entries.pop_front() }
     }
 
-    /// Removes the entries of freed messages once they are the majority.
+    /// Removes the entries of freed messages once they are the majority. `last_lingering` returns
+    /// the newest message of an entry that still lingers.
     #[inline]
     pub(crate) fn compact(
         &mut self,
         queue: &SharedQueue,
-        mut lingers: impl FnMut(&LingerEntry) -> bool,
+        mut last_lingering: impl FnMut(&LingerEntry) -> Option<u64>,
     ) {
         if let Some(fifo) = self.fifo(queue)
             && fifo.entries.len() as u64 > 2 * fifo.total.messages + 64
         {
-            fifo.entries.retain(|entry| lingers(entry));
+            fifo.entries
+                .retain_mut(|entry| last_lingering(entry).inspect(|&it| entry.last = it).is_some());
             // A message that was revived and consumed again has an entry for each time.
             if fifo.entries.len() as u64 > fifo.total.messages {
                 let mut seen = HashSet::new();
-                fifo.entries.retain(|entry| seen.insert((entry.ring.serial, entry.sequence)));
+                fifo.entries.retain(|entry| seen.insert((entry.ring.serial, entry.last)));
             }
         }
     }

@@ -6,7 +6,7 @@ use super::Store;
 use crate::shard::keys::RingSelector;
 use crate::shard::partition::TakeParams;
 use crate::shard::queue::LocalQueue;
-use crate::types::{Delivered, GroupId, Popped};
+use crate::types::{Deliveries, GroupId, Popped};
 use queen_types::{BufferCharge, TenantId};
 
 impl Store {
@@ -15,7 +15,7 @@ impl Store {
         &mut self,
         selector: RingSelector,
         take: TakeParams,
-        messages: Vec<Delivered>,
+        messages: Deliveries,
     ) -> Popped {
         let gap = take.gaps && self.take_gap(selector);
         let gap_ring = selector.ring.filter(|_| gap);
@@ -48,7 +48,7 @@ impl Store {
             auto_ack: false,
             gap: false,
             gap_partition: None,
-            messages: Vec::new(),
+            messages: Deliveries::default(),
             charge: BufferCharge::NONE,
         }
     }

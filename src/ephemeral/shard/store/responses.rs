@@ -2,7 +2,7 @@
 //! reports. A reply holds a `BufferCharge` until it has been sent.
 
 use crate::shard::queue::LocalQueue;
-use crate::types::{Delivered, Reply};
+use crate::types::{Deliveries, Reply};
 use queen_types::{
     BufferBudget, BufferCharge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError, TenantBudget,
     TenantId,
@@ -21,9 +21,9 @@ impl ResponseBudget {
         &self,
         queue: &LocalQueue,
         peer: Option<PeerSlot>,
-        taken: &[Delivered],
+        taken: &Deliveries,
     ) -> usize {
-        let taken_bytes = response_bytes(taken);
+        let taken_bytes = taken.response_bytes();
         self.for_queue(queue).allowed_bytes_for(peer).saturating_sub(taken_bytes)
     }
 
@@ -31,9 +31,9 @@ impl ResponseBudget {
         &self,
         queue: &LocalQueue,
         peer: Option<PeerSlot>,
-        messages: &[Delivered],
+        messages: &Deliveries,
     ) -> BufferCharge {
-        self.for_queue(queue).charge_for(peer, response_bytes(messages))
+        self.for_queue(queue).charge_for(peer, messages.response_bytes())
     }
 
     /// Charges the rows of a depth report before the shards collect them.
@@ -73,11 +73,4 @@ impl ResponseBudget {
     fn for_queue(&self, queue: &LocalQueue) -> TenantBudget<'_> {
         self.0.for_tenant(queue.shared.tenant().id())
     }
-}
-
-fn response_bytes(messages: &[Delivered]) -> usize {
-    messages
-        .iter()
-        .map(|message| Delivered::response_bytes(&message.partition, &message.payload))
-        .sum()
 }

@@ -56,6 +56,7 @@ impl Store {
         let changes = &mut self.changes;
         let lingering = ring.lingering();
         let value = operation(ring, changes);
+        ring.slots.finish_releases();
         self.linger.account(&local.shared, lingering, ring.lingering());
         self.overhead.update_ring(&local.shared, ring);
         changes.flush_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
@@ -89,17 +90,17 @@ impl Store {
             let ring = self.rings.get_mut(entry.ring.key);
             if let Some(ring) = ring.filter(|ring| ring.serial == entry.ring.serial) {
                 let before = ring.lingering();
-                ring.slots.free_lingering_through(entry.sequence);
+                ring.slots.free_lingering_through(entry.first, entry.last);
+                ring.slots.finish_releases();
                 self.linger.account(queue, before, ring.lingering());
                 self.overhead.update_ring(queue, ring);
             }
         }
         let rings = &self.rings;
         self.linger.compact(queue, |entry| {
-            let ring = rings.get(entry.ring.key);
-            let ring = ring.filter(|ring| ring.serial == entry.ring.serial);
-            let slot = ring.and_then(|ring| ring.slots.get(entry.sequence));
-            slot.is_some_and(|slot| slot.state == SlotState::Lingering)
+            let ring = rings.get(entry.ring.key).filter(|ring| ring.serial == entry.ring.serial)?;
+            let state = |sequence| ring.slots.get(sequence).map(|slot| slot.state);
+            (entry.first..=entry.last).rfind(|&it| state(it) == Some(SlotState::Lingering))
         });
     }
 
@@ -108,7 +109,7 @@ impl Store {
     pub(crate) fn revive(&mut self, key: RingId, sequence: u64) -> bool {
         let Ring { queue, ref slots, .. } = self.rings[key];
         let fits =
-            self.reserve_for_revival(queue, &slots.get(sequence).expect("it lingers").payload);
+            self.reserve_for_revival(queue, slots.get(sequence).expect("it lingers").payload.len());
         if fits {
             self.with_ring(key, |ring, _| ring.revive_lingering(sequence));
             self.report_oldest(queue);
@@ -145,7 +146,7 @@ impl Store {
         }
         let options = self.ring_options(queue);
         let expired = self.rings[key].deadline(options, message.pushed, message.ttl) <= now;
-        if expired || !self.reserve_for_revival(queue, &message.payload) {
+        if expired || !self.reserve_for_revival(queue, message.payload.len()) {
             self.with_ring(key, |ring, changes| {
                 ring.record_lost(group, message.sequence);
                 changes.dropped.ttl += u64::from(expired);

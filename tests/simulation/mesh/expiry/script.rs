@@ -155,10 +155,10 @@ impl Script {
     }
 
     pub(super) fn push(&mut self, messages: impl Iterator<Item = (Bytes, Option<u64>)>) -> String {
-        let (payloads, ttls_ms) = messages.unzip();
+        let (payloads, ttls_ms): (Vec<_>, _) = messages.unzip();
         let (queue, partition) =
             (QueueName::new(QUEUE).unwrap(), PartitionName::new(self.partition).unwrap());
-        let push = Push { queue, partition, payloads, ttls_ms };
+        let push = Push { queue, partition, payloads: payloads.into(), ttls_ms };
         let reply = self.call(Command::Push(push));
         self.describe(reply)
     }
@@ -175,7 +175,7 @@ impl Script {
             }
             Some(Reply::Popped(popped)) => {
                 let mut names = Vec::new();
-                for message in &popped.messages {
+                for message in popped.messages.iter() {
                     let id = MessageId {
                         incarnation: popped.incarnation,
                         partition: &message.partition,
@@ -183,7 +183,7 @@ impl Script {
                     };
                     self.ids.insert(message.payload.clone(), id.to_string());
                     self.expires_at = message.expires_at;
-                    names.push(str::from_utf8(&message.payload).unwrap());
+                    names.push(str::from_utf8(&message.payload).unwrap().to_owned());
                 }
                 names.join(" ")
             }

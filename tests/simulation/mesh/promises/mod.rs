@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use queen_ephemeral::registry::GroupScope;
 use queen_ephemeral::types::{
-    Ack, AckItem, AckStatus, Command, MessageId, Pop, Popped, Push, Reply,
+    Ack, AckItem, AckStatus, Command, MessageId, Payloads, Pop, Popped, Push, Reply,
 };
 use queen_types::{GroupName, PartitionName, QUEUE_MODE_GROUP, RequestError, RequestId};
 
@@ -207,10 +207,13 @@ impl Run {
         self.oracle.shortage.queue = self.oracle.unexpired() + stored > QUEUE_MESSAGES;
         self.oracle.shortage.broker = self.exceeds_broker(stored);
         self.oracle.last_use = self.oracle.now;
+        // The oracle watches the references to each payload, so none may be copied into a chunk.
+        let mut unpacked = Payloads::default();
+        payloads.iter().for_each(|payload| unpacked.append(&mut vec![payload.clone()].into()));
         let result = self.call(Command::Push(Push {
             queue: name("q"),
             partition: PartitionName::new(room).unwrap(),
-            payloads: payloads.clone(),
+            payloads: unpacked,
             ttls_ms: ttls_ms.clone(),
         }));
         self.trace(format_args!(
@@ -279,7 +282,7 @@ impl Run {
 
     /// Passes the messages of a response to the oracle, and acks or nacks them.
     fn receive(&mut self, group: Name, popped: Popped) {
-        for message in popped.messages {
+        for message in popped.messages.iter() {
             let number = str::from_utf8(&message.payload).unwrap().trim().parse().unwrap();
             let room = ROOMS.into_iter().find(|it| **it == *message.partition).unwrap();
             let is_live = self.oracle.messages.contains_key(&number);

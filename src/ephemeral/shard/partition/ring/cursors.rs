@@ -67,7 +67,8 @@ impl Ring {
         let tail = self.slots.tail();
         let first = tail - u64::from(count);
         if self.cursors.is_empty() {
-            return (first..tail).for_each(|sequence| self.retire(sequence, options, changes));
+            return (first..tail)
+                .for_each(|sequence| self.retire(sequence..sequence + 1, options, changes));
         }
         let start = if self.sent_to_subscribers.end == first {
             self.sent_to_subscribers.start
@@ -164,7 +165,7 @@ impl Ring {
             groups => consumed_by == groups,
         };
         if is_done {
-            self.retire(sequence, options, changes);
+            self.retire(sequence..sequence + 1, options, changes);
         }
     }
 

@@ -37,7 +37,7 @@ fn push() -> Command<'static> {
     Command::Push(Push {
         queue: QueueName::new("q").unwrap(),
         partition: PartitionName::new("a").unwrap(),
-        payloads: vec![Bytes::from_static(b"1")],
+        payloads: vec![Bytes::from_static(b"1")].into(),
         ttls_ms: Vec::new(),
     })
 }

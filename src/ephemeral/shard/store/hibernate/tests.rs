@@ -45,8 +45,8 @@ const ANY: PopParams = PopParams {
 };
 
 fn texts(popped: &Popped) -> Vec<String> {
-    let payloads = popped.messages.iter().map(|message| &message.payload);
-    let texts = payloads.map(|payload| String::from_utf8_lossy(payload).into_owned());
+    let payloads = popped.messages.iter().map(|message| message.payload);
+    let texts = payloads.map(|payload| String::from_utf8_lossy(&payload).into_owned());
     texts.collect()
 }
 
@@ -177,7 +177,7 @@ impl Shards {
         let push = Command::Push(Push {
             queue: self.queue(),
             partition: PartitionName::new(partition).expect("a valid name"),
-            payloads: vec![Bytes::from_static(text.as_bytes())],
+            payloads: vec![Bytes::from_static(text.as_bytes())].into(),
             ttls_ms: Vec::new(),
         });
         let request_id = self.command(self.owner(partition), push);
@@ -265,7 +265,7 @@ fn drained_queue_hibernates_and_wakes() {
     let sequence = |shards: &mut Shards| {
         let request_id = shards.start_pop(ANY);
         let popped = shards.popped(request_id).expect("immediate reply");
-        popped.messages[0].sequence
+        popped.messages.iter().next().unwrap().sequence
     };
     shards.push(HOME_PARTITION, "1");
     assert_eq!(sequence(&mut shards), 1);

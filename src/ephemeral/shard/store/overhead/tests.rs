@@ -123,7 +123,7 @@ impl Test {
         let push = Push {
             queue: queue(),
             partition: PartitionName::new(partition).unwrap(),
-            payloads: vec![Bytes::from(vec![b'1'; bytes]); count],
+            payloads: vec![Bytes::from(vec![b'1'; bytes]); count].into(),
             ttls_ms: Vec::new(),
         };
         self.call(tenant, Command::Push(push))

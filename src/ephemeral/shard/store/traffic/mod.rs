@@ -16,7 +16,7 @@ use crate::shard::partition::TakeParams;
 use crate::shard::queue::LocalQueue;
 use crate::shard::queue::name_index::QueueKey;
 use crate::shard::queue::traffic::LocalTraffic;
-use crate::types::Delivered;
+use crate::types::Deliveries;
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 /// Short compared to the sampling interval, so that rates computed from the totals are steady.
@@ -81,14 +81,20 @@ impl Traffic<'_> {
         self.changed_queues.update(now, key, &mut self.queues[key])
     }
 
-    /// Counts delivered messages. The wait of the middle one stands for all.
+    /// Counts the messages from index `from` on as delivered. The wait of the middle one stands for all.
     #[inline]
-    pub(crate) fn count_popped(&mut self, now: MonoTime, key: QueueId, messages: &[Delivered]) {
-        let Some(sample) = messages.get(messages.len() / 2) else {
+    pub(crate) fn count_popped(
+        &mut self,
+        now: MonoTime,
+        key: QueueId,
+        messages: &Deliveries,
+        from: usize,
+    ) {
+        let Some(pushed) = messages.pushed_at(from.midpoint(messages.len())) else {
             return;
         };
-        let count = messages.len() as u64;
-        let wait_us = now.as_us().saturating_sub(sample.pushed.time().as_us());
+        let count = (messages.len() - from) as u64;
+        let wait_us = now.as_us().saturating_sub(pushed.as_us());
         self.statistics.popped += count;
         let traffic = self.counters(now, key);
         traffic.popped += count;

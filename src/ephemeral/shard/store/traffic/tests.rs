@@ -43,7 +43,7 @@ fn push(partition: &'static str, messages: usize) -> Push<'static> {
     Push {
         queue: queue(),
         partition: PartitionName::new(partition).unwrap(),
-        payloads: vec![Bytes::from_static(b"1"); messages],
+        payloads: vec![Bytes::from_static(b"1"); messages].into(),
         ttls_ms: Vec::new(),
     }
 }

@@ -8,6 +8,11 @@
 //! A *stored* message is either *live* (not yet consumed by every consumer group) or *lingering*
 //! (consumed, but kept for groups that register late). Lingering messages are freed oldest first,
 //! so a late group sees no gaps.
+//!
+//! A *busy* ring keeps no lingering messages. Its history would span less than a second, which is of
+//! little use to a late group, and would push the messages in flight out of the CPU cache.
+
+mod packing;
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -15,11 +20,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::chunks::{Chunks, Payload};
 use super::garbage::Garbage;
 use super::operation::Progress;
 use super::segmented::SegmentedDeque;
 use super::ttl_index::{BLOCK_SLOTS, TtlIndex, block_start};
-use crate::types::{MessageTtl, PushStamp};
+use crate::types::{MessageTtl, Payloads, PushStamp};
 use queen_types::MonoTime;
 
 /// Memory per message in addition to the payload: the slot and allocator overhead.
@@ -39,9 +45,12 @@ const SPARSE_RATIO: usize = 4;
 
 const CAPACITY_MIN: usize = 4;
 
-/// Lingering messages alone grow the array only to this size: enough for a late group, and small
-/// enough that a busy ring stays in the CPU cache.
+/// Lingering messages alone grow the array only to this size, which is enough for a late group.
 const LINGER_SLOTS_MAX: usize = 1_024;
+
+/// A ring becomes busy when a full history spans less than this, and stays so while that many messages
+/// arrive in less.
+const BUSY_MS: u64 = 1_000;
 
 const _: () = assert!(LINGER_SLOTS_MAX.is_power_of_two());
 const _: () = assert!(CAPACITY_MIN.is_power_of_two() && CAPACITY_MIN <= LINGER_SLOTS_MAX);
@@ -50,7 +59,7 @@ const _: () = assert!(queen_types::limits::GROUPS_MAX < u16::MAX as usize);
 
 #[derive(Debug)]
 pub(crate) struct Slot {
-    pub(crate) payload: Bytes,
+    pub(crate) payload: Payload,
     pub(crate) pushed: PushStamp,
     pub(crate) ttl: MessageTtl,
     pub(crate) state: SlotState,
@@ -69,6 +78,13 @@ pub(crate) enum SlotState {
 }
 
 impl Slot {
+    const EMPTY: Slot = Slot {
+        payload: Payload::NONE,
+        pushed: PushStamp::ZERO,
+        ttl: MessageTtl::NONE,
+        state: SlotState::Empty,
+    };
+
     fn linger_cost(&self) -> u64 {
         self.payload.len() as u64 + OVERHEAD_BYTES
     }
@@ -104,12 +120,16 @@ pub(crate) struct Slots {
     lingering: LingerTotal,
     /// Messages below this must not linger: a newer one was already freed, which would leave a gap.
     linger_floor: u64,
+    /// `NEVER` unless the ring is busy. The first push after this time ends that.
+    busy_until: MonoTime,
     /// Scan hint: the array has no stored message below this.
     stored_from: u64,
     /// Scan hint: the array has no live message below this.
     live_from: u64,
     /// Allocated for the first message that has its own TTL.
     ttl_index: Option<Box<TtlIndex>>,
+    /// Allocated while any payload is packed.
+    chunks: Option<Box<Chunks>>,
 }
 
 impl Slots {
@@ -123,9 +143,11 @@ impl Slots {
             live_bytes: 0,
             lingering: LingerTotal::default(),
             linger_floor: base,
+            busy_until: MonoTime::NEVER,
             stored_from: base,
             live_from: base,
             ttl_index: None,
+            chunks: None,
         }
     }
 
@@ -154,12 +176,14 @@ impl Slots {
         slots * size_of::<Slot>()
             + self.live as usize * ALLOCATION_BYTES
             + self.ttl_index.as_ref().map_or(0, |_| TTL_INDEX_BYTES)
+            + self.chunks.as_deref().map_or(0, Chunks::overhead_bytes)
     }
 
     pub(crate) fn capacity(&self) -> usize {
         self.capacity
     }
 
+    #[inline]
     pub(crate) fn get(&self, sequence: u64) -> Option<&Slot> {
         let slot = match sequence.checked_sub(self.head) {
             Some(index) => self.array.get(usize::try_from(index).ok()?),
@@ -168,10 +192,19 @@ impl Slots {
         slot.filter(|slot| slot.stored())
     }
 
+    /// Returns the first of these slots that are contiguous in the array, which may be none.
+    #[inline]
+    fn contiguous(&self, Range { start, end }: Range<u64>) -> &[Slot] {
+        let slots =
+            start.checked_sub(self.head).map_or(&[][..], |it| self.array.slice_from(it as usize));
+        &slots[..slots.len().min((end - start) as usize)]
+    }
+
     pub(crate) fn is_live(&self, sequence: u64) -> bool {
         self.get(sequence).is_some_and(Slot::live)
     }
 
+    #[inline]
     fn get_mut(&mut self, sequence: u64) -> Option<&mut Slot> {
         let slot = match sequence.checked_sub(self.head) {
             Some(index) => self.array.get_mut(usize::try_from(index).ok()?),
@@ -180,19 +213,39 @@ impl Slots {
         slot.filter(|slot| slot.stored())
     }
 
-    /// Appends a live message and returns its sequence number.
-    pub(crate) fn push(&mut self, payload: Bytes, pushed: PushStamp) -> u64 {
-        self.ensure_free_slot();
-        let sequence = self.tail();
-        self.live += 1;
-        self.live_bytes += payload.len() as u64;
-        self.array.push_back(Slot {
-            payload,
-            pushed,
-            ttl: MessageTtl::NONE,
-            state: SlotState::Live { consumed_by: 0 },
-        });
-        sequence
+    /// Appends live messages.
+    #[inline]
+    pub(crate) fn push(&mut self, payloads: Payloads, pushed: PushStamp) {
+        self.limit_history(payloads.len(), pushed.time());
+        self.reserve(payloads.len());
+        payloads.into_runs().for_each(|run| self.push_run(run, pushed));
+    }
+
+    /// Decides whether the ring is busy as `count` messages arrive. If so, frees twice as many
+    /// lingering ones, so that its history ends soon and no push stalls.
+    #[inline]
+    fn limit_history(&mut self, count: usize, now: MonoTime) {
+        if self.busy_until != MonoTime::NEVER {
+            let histories = |messages: u64| messages / LINGER_SLOTS_MAX as u64;
+            if self.busy_until <= now {
+                self.busy_until = MonoTime::NEVER;
+            } else if histories(self.tail() + count as u64) > histories(self.tail()) {
+                self.busy_until = now.after_ms(BUSY_MS);
+            }
+        }
+        if self.lingering.messages == 0 {
+            return;
+        }
+        if self.lingering.messages as usize >= LINGER_SLOTS_MAX / 2
+            && self.array.len() + count > LINGER_SLOTS_MAX
+            && let Some(oldest) = self.array.get(0)
+            && now < oldest.pushed.time().after_ms(BUSY_MS)
+        {
+            self.busy_until = now.after_ms(BUSY_MS);
+        }
+        if self.busy_until != MonoTime::NEVER {
+            self.free_old_lingering(|_| true, &mut (2 * count));
+        }
     }
 
     /// Gives a stored message its own TTL.
@@ -217,11 +270,14 @@ impl Slots {
     }
 
     /// Removes a message that has just been freed from the TTL index.
-    #[inline]
+    #[inline(always)]
     fn unindex(&mut self, sequence: u64, ttl: MessageTtl) {
-        if ttl == MessageTtl::NONE {
-            return;
+        if ttl != MessageTtl::NONE {
+            self.remove_from_ttl_index(sequence);
         }
+    }
+
+    fn remove_from_ttl_index(&mut self, sequence: u64) {
         let start = block_start(sequence);
         if let Some(index) = &mut self.ttl_index
             && index.remove(sequence)
@@ -236,12 +292,15 @@ impl Slots {
     }
 
     /// Prepares the array once for a batch of `count` messages.
-    pub(crate) fn reserve(&mut self, count: usize) {
+    #[inline]
+    fn reserve(&mut self, count: usize) {
         let needed = self.live_in_array() + count;
         if needed > self.capacity {
             self.grow(needed.next_power_of_two().max(CAPACITY_MIN));
         }
         if count > 1 {
+            // The allocation of a ring that is often empty has shrunk.
+            self.array.grow_to(self.capacity.min((self.array.len() + count).next_power_of_two()));
             self.prefetch_front((self.array.len() + count).saturating_sub(self.capacity));
         }
     }
@@ -250,7 +309,10 @@ impl Slots {
     /// wrote them last, and the cache misses of loads overlap, while those of atomic decrements do not.
     fn prefetch_front(&self, count: usize) {
         for slot in self.array.iter_from(0).take(count) {
-            black_box(slot.payload.is_unique());
+            let Payload::Alone(bytes) = &slot.payload else {
+                return;
+            };
+            black_box(bytes.is_unique());
         }
     }
 
@@ -263,24 +325,25 @@ impl Slots {
         self.live as usize - self.overflow.len()
     }
 
-    fn ensure_free_slot(&mut self) {
-        while self.array.len() >= self.capacity {
-            let mut occupied = self.live_in_array();
+    #[inline(never)]
+    fn ensure_free_slots(&mut self, count: usize) {
+        while self.array.len() + count > self.capacity {
+            let mut occupied = self.live_in_array() + count - 1;
             if self.capacity < LINGER_SLOTS_MAX {
                 occupied += self.lingering.messages as usize;
             }
             if occupied * 2 > self.capacity || self.capacity < CAPACITY_MIN {
                 self.grow((self.capacity * 2).max(CAPACITY_MIN));
-                return;
+            } else {
+                self.remove_front();
             }
-            self.remove_front();
         }
     }
 
     /// Removes the first slot. A live message in it moves to `overflow`, and a lingering one is freed.
     #[inline]
     fn remove_front(&mut self) {
-        let mut slot = self.array.pop_front().expect("the array is not empty");
+        let slot = self.array.pop_front().expect("the array is not empty");
         let sequence = self.head;
         self.head += 1;
         match slot.state {
@@ -288,17 +351,16 @@ impl Slots {
             SlotState::Live { .. } => {
                 self.overflow.insert(sequence, slot);
             }
-            SlotState::Lingering => self.release_lingering(sequence, &mut slot),
+            SlotState::Lingering => self.release_lingering(sequence, slot),
         }
     }
 
-    fn release_lingering(&mut self, sequence: u64, slot: &mut Slot) {
+    fn release_lingering(&mut self, sequence: u64, slot: Slot) {
         assert!(slot.state == SlotState::Lingering);
         self.lingering.messages -= 1;
         self.lingering.bytes -= slot.linger_cost();
         self.linger_floor = self.linger_floor.max(sequence + 1);
-        slot.state = SlotState::Empty;
-        slot.payload = Bytes::new();
+        self.release(slot.payload);
         self.unindex(sequence, slot.ttl);
     }
 
@@ -311,6 +373,14 @@ impl Slots {
             }
             SlotState::Lingering | SlotState::Empty => None,
         }
+    }
+
+    /// Counts the first of these messages that are live, and that exactly `groups` groups have consumed.
+    /// It may stop early.
+    #[inline]
+    pub(crate) fn count_consumed_by(&self, sequences: Range<u64>, groups: u16) -> u64 {
+        let state = SlotState::Live { consumed_by: groups };
+        self.contiguous(sequences).iter().take_while(|slot| slot.state == state).count() as u64
     }
 
     /// Sets a message's `consumed_by` count. Returns the previous one, or `None` if it is not live.
@@ -331,68 +401,77 @@ impl Slots {
         }
     }
 
-    /// Turns a live message into a lingering one if possible, and otherwise frees it. Returns its
-    /// payload size and whether it lingers.
-    pub(crate) fn retire(&mut self, sequence: u64, may_linger: bool) -> (u64, bool) {
-        // An overflow message is older than all lingering messages, so freeing it leaves no gap.
-        if !may_linger || sequence < self.linger_floor || sequence < self.head {
-            return (self.free_live(sequence), false);
+    /// Turns live messages into lingering ones if possible, and otherwise frees them. Returns their
+    /// payload size, and those that linger.
+    #[inline]
+    pub(crate) fn retire(&mut self, sequences: Range<u64>, may_linger: bool) -> (u64, Range<u64>) {
+        let Range { start, end } = sequences;
+        if self.busy_until != MonoTime::NEVER && self.lingering.messages == 0 {
+            self.linger_floor = self.linger_floor.max(end);
         }
-        let slot = self.get_mut(sequence).expect("a live message");
-        assert!(slot.live());
-        slot.state = SlotState::Lingering;
-        let bytes = slot.payload.len() as u64;
-        let cost = slot.linger_cost();
-        self.live -= 1;
+        // An overflow message is older than all lingering messages, so freeing it leaves no gap.
+        let floor = if may_linger { self.linger_floor.max(self.head) } else { end };
+        let first_kept = floor.max(start).min(end);
+        let mut bytes = 0;
+        for sequence in first_kept..end {
+            let slot = self.get_mut(sequence).expect("a live message");
+            assert!(slot.live());
+            slot.state = SlotState::Lingering;
+            bytes += slot.payload.len() as u64;
+        }
+        let kept = end - first_kept;
+        self.live -= kept;
         self.live_bytes -= bytes;
-        self.lingering.messages += 1;
-        self.lingering.bytes += cost;
-        (bytes, true)
+        self.lingering.messages += kept;
+        self.lingering.bytes += bytes + kept * OVERHEAD_BYTES;
+        if start < first_kept {
+            bytes += self.free_live(start..first_kept);
+        }
+        (bytes, first_kept..end)
     }
 
-    /// Frees a live message and returns its payload size.
-    pub(crate) fn free_live(&mut self, sequence: u64) -> u64 {
-        let slot = self.get_mut(sequence).expect("a live message");
-        assert!(slot.live());
-        slot.state = SlotState::Empty;
-        let bytes = std::mem::take(&mut slot.payload).len() as u64;
-        let ttl = slot.ttl;
-        self.unindex(sequence, ttl);
-        self.live -= 1;
-        self.live_bytes -= bytes;
-        if sequence < self.head {
-            self.overflow.remove(&sequence);
+    /// Frees live messages and returns their payload size.
+    pub(crate) fn free_live(&mut self, sequences: Range<u64>) -> u64 {
+        let mut bytes = 0;
+        self.live -= sequences.end - sequences.start;
+        for sequence in sequences {
+            let slot = self.remove(sequence).filter(Slot::live).expect("a live message");
+            bytes += self.release(slot.payload);
+            self.unindex(sequence, slot.ttl);
         }
+        self.live_bytes -= bytes;
         self.trim();
         bytes
     }
 
-    /// Frees a message if it is lingering.
-    pub(crate) fn free_lingering(&mut self, sequence: u64) {
-        let Some(index) = sequence.checked_sub(self.head) else {
-            return;
-        };
-        let Some(entry) = self.array.get_mut(index as usize) else {
-            return;
-        };
-        if entry.state != SlotState::Lingering {
-            return;
+    /// Takes a slot out, and leaves an empty one unless it was the first. The caller updates the counts.
+    #[inline(always)]
+    fn remove(&mut self, sequence: u64) -> Option<Slot> {
+        match sequence.checked_sub(self.head) {
+            Some(0) => {
+                self.head += 1;
+                self.array.pop_front()
+            }
+            Some(index) => {
+                Some(std::mem::replace(self.array.get_mut(index as usize)?, Slot::EMPTY))
+            }
+            None => self.overflow.remove(&sequence),
         }
-        let empty = Slot {
-            payload: Bytes::new(),
-            pushed: entry.pushed,
-            ttl: MessageTtl::NONE,
-            state: SlotState::Empty,
-        };
-        let mut slot = std::mem::replace(entry, empty);
-        self.release_lingering(sequence, &mut slot);
-        self.trim();
     }
 
-    /// Frees all lingering messages up to and including `sequence`.
-    pub(crate) fn free_lingering_through(&mut self, sequence: u64) {
-        let last = sequence.min(self.tail().saturating_sub(1));
-        for older in self.linger_floor.max(self.head)..=last {
+    /// Frees a message if it is lingering.
+    pub(crate) fn free_lingering(&mut self, sequence: u64) {
+        if self.get(sequence).is_some_and(|slot| slot.state == SlotState::Lingering) {
+            let slot = self.remove(sequence).expect("it lingers");
+            self.release_lingering(sequence, slot);
+            self.trim();
+        }
+    }
+
+    /// Frees the lingering messages from `first` to `last`, and the older ones from `linger_floor` on.
+    pub(crate) fn free_lingering_through(&mut self, first: u64, last: u64) {
+        let last = last.min(self.tail().saturating_sub(1));
+        for older in self.linger_floor.min(first).max(self.head)..=last {
             self.free_lingering(older);
         }
         // The next call must not scan the revived messages again.
@@ -413,7 +492,7 @@ impl Slots {
         }
         let bytes = payload.len() as u64;
         let state = SlotState::Live { consumed_by };
-        let slot = Slot { payload, pushed, ttl: MessageTtl::NONE, state };
+        let slot = Slot { payload: Payload::Alone(payload), pushed, ttl: MessageTtl::NONE, state };
         match sequence.checked_sub(self.head) {
             Some(index) => {
                 let before = std::mem::replace(
@@ -425,6 +504,7 @@ impl Slots {
                 if before.state == SlotState::Lingering {
                     self.lingering.messages -= 1;
                     self.lingering.bytes -= before.linger_cost();
+                    self.release(before.payload);
                 }
                 self.stored_from = self.stored_from.min(sequence);
                 self.live_from = self.live_from.min(sequence);
@@ -528,7 +608,10 @@ impl Slots {
     pub(crate) fn clear(&mut self, garbage: &mut Garbage) -> (u64, u64) {
         let cleared = (self.live, self.live_bytes);
         let tail = self.tail();
-        let Slots { mut array, overflow, .. } = std::mem::replace(self, Slots::new(tail));
+        let Slots { mut array, overflow, chunks, .. } = std::mem::replace(self, Slots::new(tail));
+        if let Some(chunks) = chunks {
+            chunks.discard(garbage);
+        }
         garbage.add(overflow.len(), overflow.into_iter());
         garbage.add(array.len(), std::iter::from_fn(move || array.pop_front()));
         cleared
@@ -591,110 +674,11 @@ impl Slots {
         );
         let with_ttl = slots().filter(|slot| slot.stored() && slot.ttl != MessageTtl::NONE);
         assert_eq!(with_ttl.count(), self.ttl_index.as_deref().map_or(0, TtlIndex::count));
+        self.check_chunks(slots());
         assert!(self.overflow.keys().all(|&sequence| sequence < self.head));
         assert!(self.array.len() <= self.capacity.max(CAPACITY_MIN));
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn payload() -> Bytes {
-        Bytes::from_static(b"0123456789")
-    }
-
-    fn filled(count: u64) -> Slots {
-        let mut slots = Slots::new(100);
-        for number in 0..count {
-            assert_eq!(slots.push(payload(), PushStamp(number)), 100 + number);
-        }
-        slots
-    }
-
-    #[test]
-    fn stuck_message_does_not_grow_array() {
-        let mut slots = filled(1);
-        for _ in 0..100_000 {
-            let sequence = slots.push(payload(), PushStamp::ZERO);
-            slots.free_live(sequence);
-        }
-        assert!(slots.capacity() <= 8, "{}", slots.capacity());
-        assert_eq!(slots.oldest_live(), Some(100));
-        assert_eq!(slots.next_stored(0), Some(100));
-        slots.check();
-        assert_eq!(slots.free_live(100), 10);
-        assert_eq!((slots.live(), slots.oldest_stored()), (0, None));
-    }
-
-    #[test]
-    fn lingering_is_bounded_and_freed_oldest_first() {
-        let mut slots = filled(0);
-        for number in 0..5_000 {
-            let sequence = slots.push(payload(), PushStamp(number));
-            assert_eq!(slots.retire(sequence, true), (10, true));
-        }
-        assert_eq!(slots.capacity(), LINGER_SLOTS_MAX);
-        let oldest = slots.oldest_stored().expect("stored");
-        let stored = (oldest..slots.tail()).filter(|&sequence| slots.get(sequence).is_some());
-        assert_eq!(stored.count() as u64, slots.lingering().messages);
-        slots.check();
-        assert_eq!(slots.free_old_lingering(|_| true, &mut 10), Progress::OutOfSteps);
-        assert_eq!(slots.oldest_stored(), Some(oldest + 10));
-        assert_eq!(slots.free_old_lingering(|_| true, &mut 5_000), Progress::Finished);
-        slots.shrink();
-        assert_eq!((slots.capacity(), slots.lingering()), (0, LingerTotal::default()));
-    }
-
-    #[test]
-    fn freed_messages_return_their_slots_behind_stored_ones() {
-        for (kept, lingers) in [1, 300, 1_300].into_iter().flat_map(|it| [(it, true), (it, false)])
-        {
-            let mut slots = filled(10_000);
-            if lingers {
-                (100..100 + kept).for_each(|sequence| _ = slots.retire(sequence, true));
-            }
-            (100 + kept..10_100).for_each(|sequence| _ = slots.free_live(sequence));
-            let stored = (slots.live() + slots.lingering().messages) as usize;
-            assert!(slots.overhead_bytes() <= 1_000 + 200 * stored, "{kept} {lingers}");
-            assert_eq!(slots.live(), if lingers { 0 } else { kept });
-            slots.check();
-        }
-    }
-
-    #[test]
-    fn message_below_floor_does_not_linger() {
-        let mut slots = filled(4);
-        slots.retire(102, true);
-        slots.free_lingering_through(102);
-        assert_eq!(slots.retire(101, true), (10, false));
-        assert_eq!(slots.retire(103, true), (10, true));
-        slots.check();
-    }
-
-    #[test]
-    fn retiring_overflow_message_keeps_newer_ones() {
-        let mut slots = filled(1);
-        for _ in 0..64 {
-            let sequence = slots.push(payload(), PushStamp::ZERO);
-            slots.free_live(sequence);
-        }
-        let newest = slots.push(payload(), PushStamp::ZERO);
-        slots.retire(newest, true);
-        assert_eq!(slots.retire(100, true).0, 10);
-        assert_eq!(slots.next_stored(0), Some(newest));
-        slots.check();
-    }
-
-    #[test]
-    fn revive_into_array_and_overflow() {
-        let mut slots = filled(3);
-        slots.free_live(100);
-        slots.retire(101, true);
-        slots.revive(100, payload(), PushStamp::ZERO, 0);
-        slots.revive(101, payload(), PushStamp::ZERO, 0);
-        assert_eq!(slots.live(), 3);
-        assert_eq!(slots.oldest_live(), Some(100));
-        slots.check();
-    }
-}
+mod tests;

@@ -90,6 +90,14 @@ impl RequestId {
         RequestId { request: self.request + index as u64, followers: 0, ..self }
     }
 
+    /// Makes `next` and its followers follow this request, if they are the client's next requests.
+    #[inline]
+    pub fn try_join(&mut self, next: RequestId) -> bool {
+        let followers = u8::try_from(self.requests() + usize::from(next.followers)).ok();
+        let followers = followers.filter(|_| next.nth(0) == self.nth(self.requests()));
+        followers.inspect(|&count| self.followers = count).is_some()
+    }
+
     /// See [`Origin::Part`].
     pub const fn part(core: u16, request: u64) -> RequestId {
         RequestId { core, connection: Self::PART, request, followers: 0, generation: 0 }

@@ -33,9 +33,8 @@ impl<'a> JoinedPushes<'a> {
             && added.ttls_ms.is_empty()
             && push.queue.as_str() == added.queue.as_str()
             && push.partition.as_str() == added.partition.as_str()
-            && next.request_id == self.request_id.nth(self.request_id.requests());
+            && self.request_id.try_join(next.request_id);
         if can_join {
-            self.request_id.followers += 1;
             if self.request_id.followers == 1 {
                 push.payloads.reserve(MESSAGES_RESERVED);
             }
@@ -44,5 +43,3 @@ impl<'a> JoinedPushes<'a> {
         can_join
     }
 }
-
-const _: () = assert!(MESSAGES_MAX - 1 <= u8::MAX as usize, "each may be a request");

@@ -1,6 +1,9 @@
 //! Starts the ephemeral pushes of a [`Run`]. They share the work of routing and authorization, and
 //! consecutive ones to a partition reach its shard as one command. So do those of a session.
 //!
+//! Several pushes are decoded, then executed, and then answered. The code of one such stage fits the
+//! CPU's instruction cache, and that of all three does not. Equal responses are encoded once.
+//!
 //! Each push is still decoded, checked against its token's scope and charged to the rate limit.
 
 use super::handler::RequestHandler;
@@ -9,11 +12,15 @@ use crate::routing::intent::Intent;
 use crate::routing::route::Route;
 use crate::routing::router::Routed;
 use queen_api::{ApiError, BodyBytes, Request};
-use queen_ephemeral::types::{Command, JoinedPushes};
+use queen_ephemeral::api::Response as EphemeralResponse;
+use queen_ephemeral::types::{Command, JoinedPushes, Pushed};
 use queen_http::Head;
 use queen_net::Run;
 use queen_runtime as runtime;
 use queen_types::{MonoTime, RequestId, TenantId};
+
+/// Bounds how long a push waits for later ones to be decoded.
+const STAGE_COMMANDS_MAX: usize = 24;
 
 /// Takes no request if the head is rejected, so that each one gets its error in the usual way.
 pub(super) fn start(handler: &RequestHandler, head: &Head<'_>, run: &mut Run<'_, RequestHandler>) {
@@ -44,12 +51,14 @@ pub(super) struct PendingPushes<'a> {
     handler: &'a RequestHandler,
     tenant: TenantId,
     now: MonoTime,
+    /// Those before `joined`. Empty for a lone push, which thus allocates nothing.
+    earlier: Vec<JoinedPushes<'a>>,
     joined: Option<JoinedPushes<'a>>,
 }
 
 impl<'a> PendingPushes<'a> {
     pub(super) fn new(handler: &'a RequestHandler, tenant: TenantId) -> PendingPushes<'a> {
-        PendingPushes { handler, tenant, now: runtime::now(), joined: None }
+        PendingPushes { handler, tenant, now: runtime::now(), earlier: Vec::new(), joined: None }
     }
 
     /// Starts the client's next request. A push for this broker may wait for [`Self::submit`].
@@ -106,18 +115,52 @@ impl<'a> PendingPushes<'a> {
             return self.respond(*request_id, Submission::error(err));
         }
         if !self.joined.as_mut().is_some_and(|joined| joined.try_append(&mut next)) {
-            self.submit();
-            self.joined = Some(next);
+            if self.earlier.len() == STAGE_COMMANDS_MAX {
+                self.submit();
+            }
+            if let Some(previous) = self.joined.replace(next) {
+                self.earlier.reserve(STAGE_COMMANDS_MAX - self.earlier.len());
+                self.earlier.push(previous);
+            }
         }
     }
 
     /// Must be called before the task awaits anything.
     pub(super) fn submit(&mut self) {
-        if let Some(JoinedPushes { request_id, push }) = self.joined.take() {
-            let mut core = self.handler.event_loop.core_unflushed();
-            let outcome = core.command(self.now, request_id, self.tenant, Command::Push(push));
-            drop(core);
-            self.respond(request_id, outcome.map(Response::Ephemeral));
+        let Some(last) = self.joined.take() else {
+            return;
+        };
+        let PendingPushes { handler, tenant, now, .. } = *self;
+        let send = |request_id, response| {
+            handler.responder().send(request_id, Response::Ephemeral(response));
+        };
+        // Consecutive requests that have the same result, and no response yet.
+        let mut stored: Option<(RequestId, Pushed)> = None;
+        let mut execute = |JoinedPushes { request_id, push }| {
+            let command = Command::Push(push);
+            let outcome =
+                handler.event_loop.core_unflushed().command(now, request_id, tenant, command);
+            match outcome.ready() {
+                Some(EphemeralResponse::Pushed(pushed)) => {
+                    let is_joined = stored.as_mut().is_some_and(|(first, result)| {
+                        *result == pushed && first.try_join(request_id)
+                    });
+                    if !is_joined
+                        && let Some((first, result)) = stored.replace((request_id, pushed))
+                    {
+                        send(first, EphemeralResponse::Pushed(result));
+                    }
+                }
+                Some(response) => send(request_id, response),
+                None => {}
+            }
+        };
+        if !self.earlier.is_empty() {
+            self.earlier.drain(..).for_each(&mut execute);
+        }
+        execute(last);
+        if let Some((first, result)) = stored {
+            send(first, EphemeralResponse::Pushed(result));
         }
     }
 

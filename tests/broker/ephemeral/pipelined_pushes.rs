@@ -27,7 +27,7 @@ fn random_pushes(seed: u64, queue: &str, partitions: usize) -> Vec<Value> {
     let (mut partition, mut count) = ("a", 1);
     let next = |number: u64| {
         if random.u8(..6) == 0 {
-            (partition, count) = (["a", "b", "c"][random.usize(..partitions)], random.usize(1..4));
+            (partition, count) = (["a", "b", "c"][random.usize(..partitions)], random.usize(1..7));
         }
         let payload = json!(format!("{number}{}", "x".repeat(random.usize(..90))));
         let mut body = push(queue, &vec![payload; count]);
@@ -93,6 +93,35 @@ fn results_are_the_same_in_a_cluster() {
     for owner in [1, 2] {
         compare_with_single_requests(broker, || name_with_owners(owner, 3 - owner, 2));
     }
+}
+
+#[test]
+fn pushes_to_many_queues_keep_their_own_results_and_order() {
+    each_setup(|broker| {
+        let queues = Vec::from_iter((0..40).map(|_| broker.queue("scattered")));
+        queues[0].configure(json!({"maxLength": 2}));
+        queues[1].configure(json!({"ttlMs": 600_000}));
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut stored = vec![Vec::new(); queues.len()];
+        let (mut bodies, mut expected) = (Vec::new(), Vec::new());
+        for number in 0..600 {
+            let at = random.usize(..queues.len());
+            let batch = vec![json!(number); if at > 0 && random.u8(..9) == 0 { 5 } else { 1 }];
+            bodies.push(push(&queues[at].name, &batch));
+            if at == 0 && stored[0].len() == 2 {
+                expected.push(json!([429, null, false]));
+            } else {
+                expected.push(json!([201, batch.len(), at == 1]));
+                stored[at].extend(batch);
+            }
+        }
+        let results = broker.client().try_push_all(&bodies).into_iter().map(|response| {
+            let body = response.json();
+            json!([response.status, body["pushed"], body["expiresAt"].is_string()])
+        });
+        assert_eq!(Vec::from_iter(results), expected);
+        assert_eq!(Vec::from_iter(queues.iter().map(|it| it.pop_payloads("batch=999"))), stored);
+    });
 }
 
 #[test]

@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::ack::AckBody;
 use super::push::PushBody;
-use super::{pop, schema};
+use super::{Response, ack, pop, push, schema};
 use crate::types::Popped;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{JsonResponse, query_values};
@@ -23,6 +23,25 @@ impl FirstResult {
         let result = FirstResult(body);
         // A slice of a peer link's buffer would keep all of that for as long as the pop waits.
         if result.is_small() { FirstResult(Bytes::copy_from_slice(&result.0)) } else { result }
+    }
+
+    /// Returns `None` unless `response` is that of a push or an ack that has succeeded.
+    pub fn of(response: &Response<'_>) -> Option<FirstResult> {
+        const USUAL_BYTES: usize = 128;
+        let new_body = || BytesMut::with_capacity(USUAL_BYTES);
+        let mut body;
+        match response {
+            Response::Pushed(pushed) => {
+                body = new_body();
+                push::write_body(pushed, &mut body);
+            }
+            Response::Acked(acks, outcomes) => {
+                body = new_body();
+                ack::write_body(acks, outcomes, &mut body);
+            }
+            _ => return None,
+        }
+        Some(FirstResult(body.freeze()))
     }
 
     pub fn bytes(&self) -> usize {

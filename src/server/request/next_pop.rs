@@ -128,10 +128,10 @@ impl RequestHandler {
 
     /// Takes the result of either part, and returns the state of the whole request.
     fn on_part<'a>(&self, request_id: RequestId, part: Response<'a>) -> Submission<Response<'a>> {
-        if let Response::Ephemeral(EphemeralResponse::Pushed(_) | EphemeralResponse::Acked(..)) =
-            part
+        if let Response::Ephemeral(response) = &part
+            && let Some(first) = FirstResult::of(response)
         {
-            return self.start_pop(request_id, FirstResult::new(encode(&part).body()));
+            return self.start_pop(request_id, first);
         }
         Submission::Ready(match (self.next_pops.finish(request_id), part) {
             (None, part) => part,

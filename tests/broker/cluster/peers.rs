@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read};
 use ring::hmac;
 
 use super::*;
-use crate::support::eventually;
+use crate::support::{SocketPath, eventually};
 
 const PEER_PATH: &str = "/internal/v1/peer";
 const NONCE: [u8; 16] = [0; 16];
@@ -39,9 +39,13 @@ impl<'a> Dialer<'a> {
     }
 
     fn send_hello(&self) -> Client {
+        self.send_hello_on(self.broker.plain_client())
+    }
+
+    fn send_hello_on(&self, client: Client) -> Client {
         let hello = NONCE.into_iter().chain(self.mac("hello", &[]));
         let hello: String = hello.map(|byte| format!("{byte:02x}")).collect();
-        let client = self.broker.plain_client().with_header("upgrade", self.protocol);
+        let client = client.with_header("upgrade", self.protocol);
         let mut client = client.with_header("x-queen-peer", &hello);
         client.send("GET", PEER_PATH, None);
         client
@@ -105,6 +109,16 @@ fn peers_without_the_secret_are_rejected() {
     let (mut replay, _) = valid().challenge();
     replay.send_raw(&[recorded, request(b"")].concat());
     assert_eq!(next_tag(&replay), None);
+}
+
+#[test]
+fn peers_are_rejected_on_the_unix_socket() {
+    let (database, socket) = (Database::create(), SocketPath::default());
+    let broker = BrokerBuilder::any().on_database(&database).on_socket(&socket).start();
+    broker.wait_for_brokers(1);
+    let dialer = Dialer::new(&broker, &database);
+    dialer.challenge();
+    assert_eq!(dialer.send_hello_on(socket.client()).read().status, 403);
 }
 
 #[test]

@@ -17,5 +17,6 @@ mod pinning;
 mod process;
 mod tails;
 mod tls;
+mod unix_socket;
 mod wakeups;
 mod without_database;

@@ -126,6 +126,15 @@ fn limits_match_the_broker() {
     assert_eq!(unit_data, format!("/var/lib/{}", value(&unit, "StateDirectory=")));
 }
 
+#[test]
+fn proxies_name_the_socket_of_the_service() {
+    let unit = text("queen.service");
+    let socket = value(&unit, "Environment=QUEEN_SOCKET");
+    assert_eq!(socket, format!("/run/{}/queen.sock", value(&unit, "RuntimeDirectory=")));
+    assert!(text("nginx.conf").contains(&format!("server unix:{socket} ")));
+    assert!(text("haproxy.cfg").contains(&format!("server local unix@{socket}\n")));
+}
+
 /// A shell's affinity mask excludes isolated CPUs, which changes the layout.
 #[test]
 fn guides_print_the_layout_with_the_affinity_of_the_service() {

@@ -8,6 +8,7 @@ Each test enables TLS. A test of a limit lowers it, so that a slow machine reach
 import json
 import os
 import re
+import shutil
 import socket
 import ssl
 import subprocess
@@ -19,7 +20,16 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Thread
 
-from harness import Broker, Session, StatusError, create_certificate, reserve_port, running, wait_until
+from harness import (
+    Broker,
+    Session,
+    StatusError,
+    create_certificate,
+    reserve_port,
+    running,
+    temporary_directory,
+    wait_until,
+)
 
 PROXY, BROKER = sys.argv[1:]
 SAMPLE = Path(__file__).parents[2] / "tuning" / {"haproxy": "haproxy.cfg", "nginx": "nginx.conf"}[PROXY]
@@ -202,8 +212,22 @@ def client_cannot_choose_its_tenant():
             assert get(TRUSTED, "/api/v1/system/ephemeral") == 403
 
 
+def unix_socket_replaces_the_ports():
+    with temporary_directory() as sockets:
+        path = sockets / "queen.sock"
+        edits = {r".*server .*:663[345].*": "", r"# (server .*)/run/queen/queen.sock": rf"\g<1>{path}"}
+        if PROXY == "nginx" and os.getuid() == 0:
+            # The workers of root's nginx run as another user, which connects as a member of the socket's group.
+            shutil.chown(sockets, group="nogroup")
+            os.chmod(sockets, 0o2711)
+        with Broker(BROKER, {"QUEEN_SOCKET": path}), proxy(edits), open_session(TRUSTED) as session:
+            assert subscribe(session, {}, "local") == 200
+            with connect(VISITOR) as connection:
+                assert members(connection, {}) == ["local"]
+
+
 tests = [private_routes_are_blocked, sessions_are_limited, request_rate_is_limited]
-tests += [evictions_take_no_broker_out, client_cannot_choose_its_tenant]
+tests += [evictions_take_no_broker_out, client_cannot_choose_its_tenant, unix_socket_replaces_the_ports]
 if PROXY == "haproxy":
     tests += [connection_rate_is_limited, bandwidth_is_limited, http2_is_refused]
 

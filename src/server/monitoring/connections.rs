@@ -71,7 +71,7 @@ pub(crate) struct Connection {
     pub(crate) id: String,
     /// The id of its broker.
     pub(crate) broker: String,
-    /// The IP address and port of the client, or of its proxy.
+    /// The IP address and port of the client or its proxy, or `unix:pid=PID,uid=UID` on the Unix socket.
     pub(crate) address: String,
     /// The `sub` claim of its token.
     pub(crate) subject: Option<String>,

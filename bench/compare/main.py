@@ -21,7 +21,7 @@ import report
 from harness import HarnessError, create_certificate
 from library_workloads import LibraryRounds, library_workloads
 from replay import take_turns
-from report import PARTS, ROOT, UNRELEASED, build_label
+from report import GENERATOR_PARTS, MEAN_LATENCY, PARTS, ROOT, UNRELEASED, build_label
 from result_rows import describe_ratio, number
 from systems import (
     BULLMQ,
@@ -55,6 +55,8 @@ def measure_round(options, workload, systems):
     duration_s = options.duration_s * workload.duration_factor
     if workload.language == "generator":
         results = take_turns(list(map(workload.measure, systems)), duration_s)
+        if MEAN_LATENCY in workload.metrics:
+            results = [result.with_latency_us() for result in results]
         return [dict(zip(workload.metrics, result)) for result in results]
     return [workload.measure(Round(system, workload, duration_s, options.tiny)) for system in systems]
 
@@ -152,7 +154,7 @@ def describe_part(options, part, systems):
         conditions["runtimes"] = f"Python {platform.python_version()}, Node.js {node}"
     if part == "libraries":
         conditions["valkey_clients"] = valkey_clients({each.language for each in options.workloads[part]})
-    if part == "replay":
+    if part in GENERATOR_PARTS:
         conditions["servers"] = f"{systems['redis'].version()} and {systems['nats'].version()}"
         conditions["avx512"] = "has" if " avx512f" in Path("/proc/cpuinfo").read_text() else "lacks"
     if part == "grpc":
@@ -190,9 +192,9 @@ def describe_setup(options, systems):
         "profile": options.broker.parent.name,
         "machine": f"{kind} with {os.cpu_count()} CPUs ({model[1] if model else platform.machine()})",
     }
-    # The pages must not name the version of a server that was not measured. Those of BullMQ and of the part
-    # `replay` are in their captions.
-    workloads = [each for part, own in options.workloads.items() if part != "replay" for each in own]
+    # The pages must not name the version of a server that was not measured. Those of BullMQ and of the parts
+    # with the generator are in their captions.
+    workloads = [each for part, own in options.workloads.items() if part not in GENERATOR_PARTS for each in own]
     peers = [systems.get(name) for each in workloads for name in each.peers.values()]
     for name, kind in {"nats": Nats, "redis": Redis}.items():
         if any(type(peer) is kind for peer in peers):
@@ -310,9 +312,10 @@ def main():
     other_builds = {name: queen_systems(program, clients, options.data_dir) for name, program in options.other_broker}
     if options.prepare:
         return
-    if "replay" in options.workloads and run([*clients["generator"], "has-io-uring"]).returncode:
-        print("skipping the part `replay`, whose generator needs io_uring", flush=True)
-        del options.workloads["replay"]
+    for part in GENERATOR_PARTS:
+        if part in options.workloads and run([*clients["generator"], "has-io-uring"]).returncode:
+            print(f"skipping the part `{part}`, whose generator needs io_uring", flush=True)
+            del options.workloads[part]
     setup = describe_setup(options, systems)
     results = {"setup": setup, "parts": {}}
     path = options.out and next_results_path(options.out, setup)

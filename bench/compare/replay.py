@@ -1,4 +1,4 @@
-"""Runs the generator of the part `replay`, which sends prebuilt bytes on sockets that are connected here."""
+"""Runs the generator of the parts `replay` and `socket`, which sends prebuilt bytes on sockets that are connected here."""
 
 import math
 import os
@@ -78,8 +78,16 @@ class Result(NamedTuple):
     server_busy_percent: float
     generator_busy_percent: float
 
+    def with_latency_us(self) -> tuple[float, float, float]:
+        """Has the mean duration of an operation instead of the rate, for a load with one in flight."""
+        return 1e6 / self.operations_per_s, self.server_busy_percent, self.generator_busy_percent
+
 
 def connect(server: Server) -> socket.socket:
+    if server.unix_socket:
+        connection = socket.socket(socket.AF_UNIX)
+        connection.connect(str(server.unix_socket))
+        return connection
     connection = socket.create_connection((HOST, server.port))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return connection

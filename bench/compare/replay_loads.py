@@ -1,4 +1,4 @@
-"""The loads of the part `replay`. Each starts one system and its generators, for `replay.take_turns`."""
+"""The loads of the parts `replay` and `socket`. Each starts one system and its generators, for `replay.take_turns`."""
 
 import re
 import socket
@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import count, cycle, islice
 from random import Random
 from typing import Any
+from urllib.parse import urlsplit
 
 from harness import TIMEOUT_S, HarnessError, Session, wait_until
 from harness.frames import CALL, JSON, Frame, encode_frames
@@ -127,9 +128,19 @@ class Cycles:
                 yield replay
 
 
+class ServerSession(Session):
+    """Uses the server's Unix socket if it has one."""
+
+    def __init__(self, server: Server) -> None:
+        self.address = urlsplit(server.url())
+        self.socket = connect(server)
+        self.socket.settimeout(TIMEOUT_S)
+        self.input = self.socket.makefile("rb")
+
+
 def open_session(server: Server, slots: int = 0) -> socket.socket:
     """With `slots`, the session serves the queue `echo`."""
-    session = Session(server.url())
+    session = ServerSession(server)
     session.upgrade()
     session.execute("connect", id=0, version=2)
     if slots:

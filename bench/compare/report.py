@@ -29,11 +29,14 @@ from result_rows import (
 
 ROOT = Path(__file__).resolve().parents[2]
 PARTS = (
-    "load isolation keys clients payloads tls polling relay grpc topics queues cycles libraries http replay scaling"
-    " durable jobs bullmq memory"
+    "load isolation keys clients payloads tls polling relay grpc topics queues cycles libraries http replay socket"
+    " scaling durable jobs bullmq memory"
 ).split()
+GENERATOR_PARTS = ("replay", "socket")
+# The sections of these parts say so if they have no results.
+OPTIONAL_PARTS = ("libraries", "socket")
 # The sections of bench/results/README.md. The manual has the others.
-DETAILS = "replay builds http payloads tls polling keys relay grpc jobs".split()
+DETAILS = "replay builds socket http payloads tls polling keys relay grpc jobs".split()
 # Follows the version of a build that has changes since that release.
 UNRELEASED = "+dev"
 WIDTH = 720
@@ -70,6 +73,7 @@ MEASURES = {
 }
 SERVER_BUSY = "server busy, %"
 GENERATOR_BUSY = "generator busy, %"
+MEAN_LATENCY = "mean latency, us"
 # Two parts measure this workload, and the README shows the less favourable one.
 ONE_CALLER = "^Rust, 1 caller(, busy polling)?$"
 # The name of each row in the README's chart, and patterns for its workload, metric and peer. Of several peers, it
@@ -407,6 +411,11 @@ def describe_rounds(results):
     return f"{plural(results['runs'], 'run')} of {plural(results['rounds'], 'round')} of {results['duration_s']} s."
 
 
+def describe_replay(results):
+    servers = f"The servers are {results['servers']}, and the processor of a run {results['avx512']} AVX-512."
+    return f"{describe_rounds(results)} {servers}"
+
+
 def describe_backlog_rounds(results):
     """A round lasts until its backlog is empty."""
     return f"{plural(results['runs'], 'run')} of {plural(results['rounds'], 'round')}."
@@ -451,6 +460,7 @@ def durable_blocks(results, versions):
 def benchmark_sections(parts, rows, versions):
     """Returns the paragraphs of each section that has results."""
     sections = dict.fromkeys(["libraries", "transfers"], [NO_RESULTS])
+    sections["socket"] = [NO_RESULTS.replace("libraries", "socket")]
     all_rows = [row for results in parts.values() for row in results["rows"]]
     for part, results in parts.items():
         if part == "durable":
@@ -474,10 +484,12 @@ def benchmark_sections(parts, rows, versions):
             caption = f"{describe_rounds(results)} The other server is {results['nginx']}."
             sections[part] = [caption, reference_table(results["rows"])]
         elif part == "replay":
-            caption = f"The servers are {results['servers']}, and the processor of a run {results['avx512']} AVX-512."
             peers, builds = replay_tables(results["rows"])
-            sections[part] = [f"{describe_rounds(results)} {caption}", peers]
+            sections[part] = [describe_replay(results), peers]
             sections["builds"] = [*describe_builds(results["rows"], all_rows), builds]
+        elif part == "socket":
+            measured = select(results["rows"], metric=f"/s$|{MEAN_LATENCY}")
+            sections[part] = [describe_replay(results), peers_table(measured, results["rows"])]
         elif part in ("keys", "scaling"):
             sections[part] = [describe_rounds(results), reference_table(results["rows"])]
         elif timed := [row for row in results["rows"] if row["metric"] in MEASURES]:
@@ -570,12 +582,11 @@ def load(out):
 
 def generate(out):
     runs, parts = load(out)
-    # The sections of the part `libraries` say so if it has no results.
-    if out == ROOT and (missing := [part for part in PARTS if part not in (*parts, "libraries")]):
+    if out == ROOT and (missing := [part for part in PARTS if part not in (*parts, *OPTIONAL_PARTS)]):
         raise SystemExit(f"the pages need all parts; run bench/compare/run.sh --parts {' '.join(missing)}")
     setup = merge(run["setup"] for run in runs)
-    # The README and the charts select by name, and the part `replay` has similar names and other builds as peers.
-    rows = [row for part, results in parts.items() if part != "replay" for row in results["rows"]]
+    # The README and the charts select by name, and the generator's parts have similar names and queen as a peer.
+    rows = [row for part, results in parts.items() if part not in GENERATOR_PARTS for row in results["rows"]]
     write(out / "docs/charts/uneven-handlers.svg", uneven_chart(select(rows, "uneven handlers, defaults"), setup))
     write(out / "docs/charts/clients.svg", clients_chart(rows, setup))
     peers = " and ".join(setup[key] for key in ("nats", "redis") if key in setup) or "the references"

@@ -4,10 +4,11 @@ import json
 import os
 import re
 import shutil
+import socket
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, check_call, check_output, run
@@ -193,7 +194,7 @@ def silent_broker(program, cpus, settings):
 
 def inherited_settings():
     """The QUEEN_* variables of this process, except those that keep a temporary broker apart from others."""
-    own = ("QUEEN_BIND_ADDR", "QUEEN_DATA_DIR", "QUEEN_DURABLE", "QUEEN_READY_FILE")
+    own = ("QUEEN_BIND_ADDR", "QUEEN_DATA_DIR", "QUEEN_DURABLE", "QUEEN_READY_FILE", "QUEEN_SOCKET")
     return {name: value for name, value in os.environ.items() if name.startswith("QUEEN_") and name not in own}
 
 
@@ -206,6 +207,8 @@ class Server:
     pid: int
     # Replaces the host and port in the URL.
     address: str = ""
+    # The generator connects to this instead of the port.
+    unix_socket: Path | None = None
 
     def url(self):
         return f"{self.scheme}://" + (self.address or f"{HOST}:{self.port}")
@@ -261,6 +264,12 @@ def listening(scheme, port, cpus, command, env):
         yield Server(scheme, port, child.pid)
 
 
+@contextmanager
+def socket_path():
+    with temporary_directory() as directory:
+        yield directory / "server.sock"
+
+
 # A system has `start()`, which yields a `Server`, and `clients`, the command for each language.
 
 
@@ -270,13 +279,19 @@ class Queen:
     clients: dict
     settings: dict = field(default_factory=dict)
     scheme: str = "http"
+    has_unix_socket: bool = False
 
     @contextmanager
     def start(self, shards=1, cpus=CPUS):
         # Only the shard is pinned. The other threads are idle.
         settings = {"QUEEN_SHARDS": shards, "QUEEN_PIN": CPUS[0] if shards == 1 else "off"}
-        with silent_broker(self.program, cpus, settings | self.settings) as broker:
-            yield Server(self.scheme, broker.port, broker.process.pid)
+        with (
+            socket_path() if self.has_unix_socket else nullcontext() as path,
+            silent_broker(self.program, cpus, settings | {"QUEEN_SOCKET": path} | self.settings) as broker,
+        ):
+            if path and not path.exists():
+                raise HarnessError(f"{self.program} has no Unix socket")
+            yield Server(self.scheme, broker.port, broker.process.pid, unix_socket=path)
 
 
 @dataclass
@@ -383,13 +398,24 @@ class Redis:
     clients: dict
     scheme: str = "redis"
 
-    def start(self):
+    def start(self, *options):
         port = free_port()
-        command = [self.program, "--bind", HOST, "--port", port, "--save", "", "--appendonly", "no"]
+        command = [self.program, "--bind", HOST, "--port", port, "--save", "", "--appendonly", "no", *options]
         return listening(self.scheme, port, CPUS[:1], command, {})
 
     def version(self):
         return check_output([self.program, "--version"], text=True).split(" sha=")[0].replace("server v=", "")
+
+
+class UnixSocketRedis(Redis):
+    @contextmanager
+    def start(self):
+        with socket_path() as path, super().start("--unixsocket", path) as server:
+            # It opens its listeners before it responds on any.
+            with socket.create_connection((HOST, server.port)) as connection:
+                connection.sendall(b"PING\r\n")
+                connection.recv(16)
+            yield replace(server, unix_socket=path)
 
 
 @dataclass
@@ -495,6 +521,8 @@ def queen_systems(broker, clients, data_dir):
     return {
         "queen": Queen(broker, clients),
         "queen-no-spin": Queen(broker, clients, {"QUEEN_SPIN_US": "0"}),
+        "queen-socket": Queen(broker, clients, has_unix_socket=True),
+        "queen-socket-no-spin": Queen(broker, clients, {"QUEEN_SPIN_US": "0"}, has_unix_socket=True),
         "queen-tls": Queen(broker, clients, tls, "https"),
         "queen-no-linger": Queen(broker, clients, {"QUEEN_EPHEMERAL_LINGER_S": "0"}),
         "queen-large": Queen(broker, clients, {f"QUEEN_EPHEMERAL_{limit}": str(1 << 31) for limit in limits}),
@@ -531,6 +559,7 @@ def peer_systems(nats_server, redis_server, clients, data_dir):
         "jetstream-memory": in_memory,
         "jetstream-file": in_files,
         "redis": Redis(redis_server, clients),
+        "redis-socket": UnixSocketRedis(redis_server, clients),
         "redis-stream": Redis(redis_server, clients, "redis-stream"),
         "redis-capped-stream": Redis(redis_server, clients, "redis-capped-stream"),
         "bullmq-defaults": bullmq("bullmq-defaults"),

@@ -22,7 +22,7 @@ import scaling
 from harness import HarnessError
 from replay_loads import Calls, Crossings, Cycles, Pushes, large_records
 from replay_requests import random_json, varied_records
-from report import GENERATOR_BUSY, SERVER_BUSY
+from report import GENERATOR_BUSY, MEAN_LATENCY, SERVER_BUSY
 from systems import ALL_CPUS, CLIENTS, CPUS, NATS_LIBRARIES, NO_PROXY, SCALING_CPUS, TLS, process
 
 PERCENTILES = (50, 90, 99)
@@ -418,7 +418,7 @@ BACKLOG_WORKERS = {
 
 # Each part has one table on the benchmarks page.
 def replayed(name, load, peers, rate=MESSAGES, queen="queen-no-spin"):
-    """Busy polling is off, because it would count as work."""
+    """Busy polling is off by default, because it would count as work."""
     metrics = [rate, SERVER_BUSY, GENERATOR_BUSY]
     return Workload(name, load, metrics, peers, queen, language="generator")
 
@@ -453,6 +453,23 @@ def replayed_clients():
             "fetch: push, pop and ack, batches of 100, random JSON, 32 queues", replace(batches, has_acks=True), streams
         ),
         replayed("fetch: push, pop and ack, random JSON, 64 queues", acked, streams),
+    ]
+
+
+def on_unix_socket():
+    peers = {"Valkey list on its socket": "redis-socket", "queen on TCP": "queen-no-spin"}
+    loads = {
+        "single pushes": Pushes(),
+        "push and pop, batches of 100, varied records": Cycles(8, 100, varied_records),
+    }
+
+    def lone_call(name, queen, on_tcp):
+        return replayed(name, Calls(1), {"NATS on TCP": "nats", "queen on TCP": on_tcp}, MEAN_LATENCY, queen)
+
+    return [
+        *(replayed(name, load, peers, queen="queen-socket-no-spin") for name, load in loads.items()),
+        lone_call("mean latency of a lone call, busy polling", "queen-socket", "queen"),
+        lone_call("mean latency of a lone call, no busy polling", "queen-socket-no-spin", "queen-no-spin"),
     ]
 
 
@@ -589,6 +606,7 @@ WORKLOADS = {
         *replayed_crossings(),
         *replayed_clients(),
     ],
+    "socket": on_unix_socket(),
     "scaling": [
         sharded("own shard", scaling.own_shard),
         sharded("hashed", scaling.any_shard),

@@ -12,18 +12,19 @@ from ._protocol import LONG_INTEGER, decode, may_have_long_integer, resolve
 
 # A smaller response takes a few milliseconds at most.
 SLICED_BYTES_MIN = 256 * 1024
-SLICE_BYTES = 16 * 1024
+SLICE_BYTES = 8 * 1024
+# Slices get this share of the time that other work has just taken. A busy loop could otherwise outlast a lease.
+TIME_SHARE = 0.25
 # No string can contain these, because its quotes would be escaped.
-HEAD = re.compile(rb'\{[^{]*?,"messages":\[')
+LIST_START = b',"messages":['
 NEXT_MESSAGE = re.compile(rb',\{"id":"[^"]*","(?:partition|transactionId)":')
 
 
 def slices_of(text: bytes) -> Generator[None, None, Any]:
     """orjson has no incremental parser, so a message is never split. A cut within a payload raises ValueError."""
-    if not (head := HEAD.match(text)):
-        raise ValueError("no list of messages")
+    head = text[: text.index(LIST_START) + len(LIST_START)]
     messages: list[Any] = []
-    start, parse = head.end(), orjson.loads
+    start, parse = len(head), orjson.loads
     for position in range(0, len(text), SLICE_BYTES):
         end = position + SLICE_BYTES
         if may_have_long_integer(text[position : end + len(LONG_INTEGER)]):
@@ -32,7 +33,7 @@ def slices_of(text: bytes) -> Generator[None, None, Any]:
             messages += parse(b"[%s]" % text[start : cut.start()])
             start = cut.start() + 1
         yield
-    response = parse(head[0] + text[start:] if messages else text)
+    response = parse(head + text[start:] if messages else text)
     response["messages"][:0] = messages
     return response
 
@@ -54,5 +55,5 @@ async def decode_in_slices(text: bytes, connection: Any) -> Any:
             resumed: asyncio.Future[None] = connection.loop.create_future()
             connection.loop.call_soon(resolve, resumed)
             await resumed
-            # It gets as much time as the other work has taken, or else a lease could expire in a busy loop.
-            pause_at = 2 * monotonic() - paused_at
+            now = monotonic()
+            pause_at = now + TIME_SHARE * (now - paused_at)

@@ -70,7 +70,11 @@ def test_pop_that_is_cancelled_between_slices_delivers_nothing(
             pop = asyncio.create_task(client.ephemeral.pop(name, **options))
             await asyncio.wait([pop])
             assert pop.cancelled()
-            return await client.ephemeral.pop(name, **options)
+            # A waiting pop can end with the first message that is back.
+            messages = []
+            while len(messages) < len(PAYLOADS) and (popped := await client.ephemeral.pop(name, **options)):
+                messages += popped
+            return messages
 
     assert [(it["payload"], it["attempts"]) for it in asyncio.run(main())] == [(it, 1) for it in PAYLOADS]
 
@@ -80,6 +84,11 @@ def test_payload_that_resembles_messages_arrives_intact(broker: Broker, name: st
     with SyncClient(broker.url) as client:
         client.ephemeral.push_many(name, payloads, timeout=LONG)
         assert [it["payload"] for it in client.ephemeral.pop(name, batch=3, timeout=LONG)] == payloads
+
+
+def test_results_of_acks_may_precede_the_messages() -> None:
+    text = b'{"results":[{"id":"e:0","outcome":"acked"}],' + response_of(PAYLOADS)[1:]
+    assert decoded(text) == decode(text)
 
 
 def test_long_integer_is_exact_at_the_end_of_any_slice() -> None:

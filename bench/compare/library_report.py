@@ -18,6 +18,8 @@ from result_rows import (
 
 SECTION = "docs/reference/benchmarks.md#ephemeral-queues-through-the-libraries"
 NO_RESULTS = "No run is published yet. To measure these rows, run `bash bench/compare/run.sh --parts libraries`."
+# One call is in progress at a time, so a rare stall delays too few calls to show in the p99.
+LONGEST = "longest, us"
 # By the directory of the executable.
 BUILDS = {"tuned": "the tuned build", "release": "the plain build", "debug": "a debug build"}
 
@@ -53,8 +55,9 @@ def transfers_table(rows: list[Row]) -> str:
         library, load = names(p99)
         latencies = [quantity(p99, p99["queen"]), quantity(p99, p99["other"]), marked_ratio(p99)]
         rates = [f"{number(calls['queen'])} / {number(calls['other'])}", number(transferred["queen"])]
-        lines.append([library, load.removeprefix("calls beside "), *latencies, *rates])
-    header = ["Library", "Beside", "p99", "p99 alone", "Ratio", "Calls/s, beside / alone", TRANSFERRED]
+        longest = [quantity(row, row["by_run"][p99["run"]]["queen"]) for row in select(own, metric=LONGEST)]
+        lines.append([library, load.removeprefix("calls beside "), *latencies, *(longest or ["–"]), *rates])
+    header = ["Library", "Beside", "p99", "p99 alone", "Ratio", "Longest call", "Calls/s, beside / alone", TRANSFERRED]
     return markdown(header, lines, 2)
 
 

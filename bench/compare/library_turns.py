@@ -4,6 +4,7 @@ A client takes the JSON object that workloads.py describes, with `queues`, `payl
 "ready". For each line `WARMUP COUNT` of its input, it does that many untimed and then timed operations, and prints a
 JSON object with the `seconds` of the timed ones. A worker adds the `sum` of the field `number` of all its messages,
 and a caller its `latencies_ns`. `count` is the number of tasks that push, or the concurrency for each queue.
+With `pace_s`, each large push or pop is followed by a pause, until that long after its start.
 """
 
 import json
@@ -59,6 +60,7 @@ class Load:
     concurrency: int = 1
     payload_bytes: int = 254
     queue_count: int = 1
+    pace_s: float = 0
 
     def queues(self) -> list[str]:
         return [f"jobs.{index}" for index in range(self.queue_count)]
@@ -66,10 +68,13 @@ class Load:
     def slots(self) -> int:
         return self.concurrency * (self.queue_count if self.role is Role.WORK else 1)
 
+    def turn_s(self) -> float:
+        return max(TURN_S, OPERATIONS_MIN * self.pace_s)
+
     def job(self, url: str) -> str:
         job = {"role": self.role.value, "url": url, "count": self.concurrency, "warmup_s": 0, "duration_s": 0}
         data = {"queues": self.queues(), "payload": payload_of(self.payload_bytes), "large_bytes": LARGE_BYTES}
-        return json.dumps(job | data)
+        return json.dumps(job | data | ({"pace_s": self.pace_s} if self.pace_s else {}))
 
 
 @dataclass
@@ -108,7 +113,7 @@ class Contestant:
 
     def turn(self) -> Totals:
         slots = self._load.slots()
-        per_slot = max(round(self._operations_per_s * TURN_S / slots), OPERATIONS_MIN)
+        per_slot = max(round(self._operations_per_s * self._load.turn_s() / slots), OPERATIONS_MIN)
         warmup, count = slots * math.ceil(per_slot * TURN_WARMUP_SHARE), slots * per_slot
         expected_sum = self._fill(warmup + count)
         assert self._client.stdin
@@ -168,10 +173,10 @@ def start_contestant(load: Load, server: Server, client: Sequence[object]) -> It
         yield Contestant(load, store, child)
 
 
-def run_round(contestants: Mapping[str, Contestant], duration_s: float) -> dict[str, Totals]:
+def run_round(contestants: Mapping[str, Contestant], duration_s: float, turn_s: float) -> dict[str, Totals]:
     """Gives each about `duration_s`, in turns that are so short that all see the host at the same speed."""
     totals = {label: Totals() for label in contestants}
-    for number in range(max(round(duration_s / TURN_S), 1)):
+    for number in range(max(round(duration_s / turn_s), 1)):
         for label in list(contestants)[:: -1 if number % 2 else 1]:
             totals[label].add(contestants[label].turn())
     return totals

@@ -5,6 +5,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any
 
+from library_report import LONGEST
 from library_turns import LARGE_BYTES, Load, Role, Totals, run_round, start_contestant
 from result_rows import CALLS_ALONE, TRANSFERRED
 from workloads import MESSAGES, P99, RATE, Workload, percentiles
@@ -17,6 +18,7 @@ class Library:
     # The name of its command in systems.py.
     client: str
     warmup_s: float = 0.15
+    can_pace: bool = True
 
 
 LIBRARIES = [
@@ -24,7 +26,7 @@ LIBRARIES = [
     Library("`SyncClient`", "Python", "Python ephemeral threads"),
     # The JIT compiler needs a longer warm-up.
     Library("Node.js", "JavaScript", "JavaScript ephemeral", warmup_s=1),
-    Library("Rust", "Rust", "Rust"),
+    Library("Rust", "Rust", "Rust", can_pace=False),
 ]
 BASIC_LOADS = {
     "push, one at a time": Load(Role.PUSH),
@@ -42,6 +44,10 @@ TRANSFERS = {
     f"calls beside pushes of {LARGE_BYTES >> 20} MiB": Load(Role.CALLS_BESIDE_PUSHES),
     f"calls beside pops of {LARGE_BYTES >> 20} MiB": Load(Role.CALLS_BESIDE_POPS),
 }
+PACE_S = 0.1
+TRANSFERS |= {
+    f"{name}, one each {PACE_S * 1000:g} ms": replace(load, pace_s=PACE_S) for name, load in TRANSFERS.items()
+}
 
 
 def metrics_of(load: Load, totals: Totals) -> dict[str, float]:
@@ -50,6 +56,7 @@ def metrics_of(load: Load, totals: Totals) -> dict[str, float]:
         return {MESSAGES: operations_per_s}
     return {
         P99: percentiles(sorted(totals.latencies_ns))[P99],
+        LONGEST: max(totals.latencies_ns) / 1000,
         RATE: len(totals.latencies_ns) / totals.seconds,
         TRANSFERRED: 0 if load.role is Role.CALLS else operations_per_s * LARGE_BYTES / 2**20,
     }
@@ -64,7 +71,7 @@ class LibraryRounds:
 
     def __call__(self, systems: Mapping[str, Any], rounds: int, duration_s: float) -> dict[str, list[dict[str, float]]]:
         """Returns for each system, by label, the metrics of each round."""
-        loads = {label: Load(Role.CALLS) if label == CALLS_ALONE else self.load for label in systems}
+        loads = {label: replace(self.load, role=Role.CALLS) if label == CALLS_ALONE else self.load for label in systems}
         with ExitStack() as stack:
             contestants = {}
             for label, system in systems.items():
@@ -75,7 +82,7 @@ class LibraryRounds:
                 contestant.warm_up(min(self.library.warmup_s, 2 * rounds * duration_s))
             results = []
             for _ in range(rounds):
-                results.append(run_round(contestants, duration_s))
+                results.append(run_round(contestants, duration_s, self.load.turn_s()))
                 contestants = dict(reversed(contestants.items()))
         return {label: [metrics_of(loads[label], totals[label]) for totals in results] for label in systems}
 
@@ -84,13 +91,15 @@ def library_workloads() -> list[Workload]:
     workloads = []
     for library in LIBRARIES:
         for name, load in (LOADS | TRANSFERS).items():
+            if load.pace_s and not library.can_pace:
+                continue
             rounds = LibraryRounds(library, load)
             workload = Workload(
                 f"{library.name}: {name}", rounds, [MESSAGES], {"Valkey": "redis"}, "queen-large", library.language
             )
             if name in TRANSFERS:
                 # A percentile needs more samples than a rate.
-                metrics, peers = [P99, RATE, TRANSFERRED], {CALLS_ALONE: workload.queen}
+                metrics, peers = [P99, LONGEST, RATE, TRANSFERRED], {CALLS_ALONE: workload.queen}
                 workload = replace(workload, metrics=metrics, peers=peers, duration_factor=2)
             workloads.append(workload)
     return workloads

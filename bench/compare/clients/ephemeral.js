@@ -4,6 +4,7 @@
 import assert from "node:assert";
 import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "../../../clients/javascript/index.js";
 
 /** @typedef {(warmup: number, count: number) => Promise<object>} Turn */
@@ -13,6 +14,8 @@ const GROUP = "workers";
 const SERVICE = "echo";
 /** @type {{ role: string, url: string, count: number, queues: string[], payload: Payload, large_bytes: number }} */
 const { role, url, count: concurrency, queues, payload, large_bytes: largeBytes } = JSON.parse(process.argv[2]);
+/** @type {number} */
+const paceMs = 1000 * (JSON.parse(process.argv[2]).pace_s ?? 0);
 const isValkey = url.startsWith("redis:");
 
 /** Counts the messages of one turn, and times those after the warm-up. */
@@ -142,10 +145,12 @@ async function calls() {
     assert(/** @type {string} */ (message.payload).length === largeBytes);
   }
 
+  const pacedTransfer = paceMs ? () => Promise.all([sleep(paceMs), transfer()]) : transfer;
+
   /** @param {number} count */
   async function callBesideTransfers(count) {
     let isDone = false;
-    const transfers = repeat(transfer, count).then(() => (isDone = true));
+    const transfers = repeat(pacedTransfer, count).then(() => (isDone = true));
     while (!isDone) await call();
     await transfers;
   }

@@ -110,11 +110,14 @@ async def calls() -> Turn:
         return perf_counter_ns() - sent_ns
 
     async def transfer() -> None:
+        next_s = perf_counter() + JOB.pace_s
         if JOB.role == "library-calls-beside-pushes":
             await client.ephemeral.push(JOB.queues[0], large)
         else:
             [message] = await client.ephemeral.pop(JOB.queues[0], auto_ack=True)
             assert len(message["payload"]) == JOB.large_bytes
+        if JOB.pace_s:
+            await asyncio.sleep(next_s - perf_counter())
 
     async def alone(warmup: int, count: int) -> Result:
         await repeat(call, warmup)

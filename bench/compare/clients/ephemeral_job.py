@@ -25,6 +25,7 @@ class Job:
     large_bytes: int
     warmup_s: float
     duration_s: float
+    pace_s: float = 0
 
     @property
     def is_valkey(self) -> bool:

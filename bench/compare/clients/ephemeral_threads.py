@@ -5,7 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from threading import Event, Lock
-from time import perf_counter, perf_counter_ns
+from time import perf_counter, perf_counter_ns, sleep
 from typing import Any
 
 import orjson
@@ -111,11 +111,14 @@ def calls() -> Turn:
         return perf_counter_ns() - sent_ns
 
     def transfer() -> None:
+        next_s = perf_counter() + JOB.pace_s
         if JOB.role == "library-calls-beside-pushes":
             client.ephemeral.push(JOB.queues[0], large)
         else:
             [message] = client.ephemeral.pop(JOB.queues[0], auto_ack=True)
             assert len(message["payload"]) == JOB.large_bytes
+        if JOB.pace_s:
+            sleep(max(next_s - perf_counter(), 0))
 
     def alone(warmup: int, count: int) -> Result:
         repeat(call, warmup)

@@ -1,8 +1,9 @@
 //! ISO 8601 timestamps in requests and responses. Internally, times are Unix microseconds.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 use jiff::SignedDuration;
 use jiff::civil::{DateTime, Time};
 use jiff::fmt::temporal::Pieces;
@@ -14,6 +15,8 @@ const UNIX_EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// 0000-01-01T00:00:00Z, the earliest time with a four-digit year.
 const MIN_US: i64 = -62_167_219_200_000_000;
+/// The end of the year 9999.
+const END_US: i64 = 253_402_300_800_000_000;
 
 /// Unix microseconds that serialize as a string such as `"2026-01-31T12:00:00.000Z"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +38,20 @@ impl<'de> Deserialize<'de> for Timestamp {
 
 /// Appends a JSON string such as `"2026-01-31T12:00:00.000Z"`, clamped to the years 0 to 9999.
 pub fn put_timestamp(out: &mut BytesMut, time_us: i64) {
-    out.put_slice(&format_quoted(time_us));
+    thread_local! {
+        /// The second that was formatted last, and its text. Most messages are popped within it.
+        static LAST: Cell<(i64, [u8; 26])> = const { Cell::new((0, *b"\"1970-01-01T00:00:00.000Z\"")) };
+    }
+    let (second, mut text) = LAST.get();
+    let time_ms = time_us.div_euclid(1_000);
+    // A time that is clamped has other milliseconds.
+    if time_ms.div_euclid(1_000) == second && (MIN_US..END_US).contains(&time_us) {
+        write_digits(&mut text[21..24], time_ms.rem_euclid(1_000) as i16);
+    } else {
+        text = format_quoted(time_us);
+        LAST.set((time_ms.div_euclid(1_000), text));
+    }
+    out.extend_from_slice(&text);
 }
 
 /// Fills in a fixed template instead of using a formatter, because it runs for every popped
@@ -204,6 +220,18 @@ mod tests {
         #[test]
         fn round_trips(us in MIN_US..=MAX_US) {
             prop_assert_eq!(parse_timestamp(&formatted(us)), Some(us - us.rem_euclid(1_000)));
+        }
+
+        #[test]
+        fn cached_second_gives_the_same_text(
+            start_us in prop::sample::select(&[MIN_US, 0, 1_800_000_000_000_000, END_US][..]),
+            offsets_us in prop::collection::vec(-1_500_000..1_500_000_i64, 8),
+        ) {
+            for time_us in offsets_us.into_iter().map(|offset_us| start_us + offset_us) {
+                let mut out = BytesMut::new();
+                put_timestamp(&mut out, time_us);
+                prop_assert_eq!(&out[..], format_quoted(time_us));
+            }
         }
 
         #[test]

@@ -53,18 +53,9 @@ pub fn put_number(out: &mut BytesMut, value: impl itoa::Integer) {
 
 /// Appends a hexadecimal number in lower case, without leading zeros.
 pub fn put_hex(out: &mut BytesMut, value: u64) {
-    let mut digits = [0_u8; 16];
-    let mut start = digits.len();
-    let mut rest = value;
-    loop {
-        start -= 1;
-        digits[start] = b"0123456789abcdef"[(rest & 0x0f) as usize];
-        rest >>= 4;
-        if rest == 0 {
-            break;
-        }
-    }
-    out.put_slice(&digits[start..]);
+    let digit = |place: usize| b"0123456789abcdef"[(value >> (60 - 4 * place) & 0x0f) as usize];
+    let digits: [u8; 16] = std::array::from_fn(digit);
+    out.extend_from_slice(&digits[(value | 1).leading_zeros() as usize / 4..]);
 }
 
 /// Returns `value / 1000` as a JSON number, without a fraction if it is whole: `1.5`, `30`.

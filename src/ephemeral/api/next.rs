@@ -41,7 +41,12 @@ impl FirstResult {
             }
             _ => return None,
         }
-        Some(FirstResult(body.freeze()))
+        // A buffer that has grown has spare capacity, which no budget counts.
+        Some(if body.len() > USUAL_BYTES {
+            FirstResult::new(body.freeze())
+        } else {
+            FirstResult(body.freeze())
+        })
     }
 
     pub fn bytes(&self) -> usize {

@@ -13,6 +13,43 @@ pub struct Payloads {
     count: usize,
 }
 
+/// How to store the first of the remaining payloads of a push.
+enum NextItems {
+    Chunk { count: usize, chunk_bytes: usize },
+    Singles { count: usize },
+}
+
+impl NextItems {
+    /// Chooses the longest chunk that needs no more memory than its payloads would by themselves.
+    #[inline]
+    fn choose(sizes: impl Iterator<Item = usize>) -> NextItems {
+        /// A ring's entry for a chunk, and the allocator's for any payload.
+        const CHUNK_OVERHEAD_BYTES: usize = 128;
+        const SINGLE_OVERHEAD_BYTES: usize = 16;
+        let (mut count, mut used_bytes, mut singles_bytes, mut best) = (0, 0, 0, None);
+        for size in sizes.take(Run::CHUNK_PAYLOADS_MAX) {
+            let chunk_bytes = used_bytes + size;
+            if chunk_bytes > Run::CHUNK_BYTES_MAX {
+                break;
+            }
+            count += 1;
+            used_bytes = chunk_bytes + Run::LENGTH_BYTES;
+            singles_bytes += size_class(size) + SINGLE_OVERHEAD_BYTES;
+            if size_class(chunk_bytes) + CHUNK_OVERHEAD_BYTES <= singles_bytes {
+                best = Some(NextItems::Chunk { count, chunk_bytes });
+            }
+        }
+        best.unwrap_or(NextItems::Singles { count: count.max(1) })
+    }
+}
+
+/// The size that jemalloc allocates for a small request. It has four classes for each power of two.
+#[inline]
+fn size_class(bytes: usize) -> usize {
+    let step = 1 << ((bytes.saturating_sub(1) | 64).ilog2() - 2);
+    (bytes + step - 1) & !(step - 1)
+}
+
 impl Payloads {
     /// `text` returns the payload of an item. `to_owned` gets the items that share no chunk.
     #[inline(always)]
@@ -35,23 +72,18 @@ impl Payloads {
     ) -> Payloads {
         let count = items.len();
         let mut runs = SmallVec::new();
-        while let [first, others @ ..] = items {
-            let (mut chunk_bytes, mut taken) = (text(first).len(), 1);
-            for next in others.iter().take(Run::CHUNK_PAYLOADS_MAX - 1) {
-                let with_next = chunk_bytes + Run::LENGTH_BYTES + text(next).len();
-                if with_next > Run::CHUNK_BYTES_MAX {
-                    break;
+        while !items.is_empty() {
+            let taken = match NextItems::choose(items.iter().map(|item| text(item).len())) {
+                NextItems::Chunk { count, chunk_bytes } => {
+                    runs.push(Run::pack(items[..count].iter().map(&text), chunk_bytes));
+                    count
                 }
-                (chunk_bytes, taken) = (with_next, taken + 1);
-            }
-            if taken < Run::CHUNK_PAYLOADS_MIN {
-                runs.reserve(items.len().min(Run::CHUNK_PAYLOADS_MIN));
-                runs.push(Run::single(to_owned(first)));
-                items = others;
-            } else {
-                runs.push(Run::pack(items[..taken].iter().map(&text), chunk_bytes));
-                items = &items[taken..];
-            }
+                NextItems::Singles { count } => {
+                    runs.extend(items[..count].iter().map(|item| Run::single(to_owned(item))));
+                    count
+                }
+            };
+            items = &items[taken..];
         }
         Payloads { runs, count }
     }
@@ -122,6 +154,22 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn chunk_needs_no_more_memory_than_its_payloads() {
+        assert_eq!(
+            [1, 16, 17, 254, 257, 1_030, 7_169].map(size_class),
+            [16, 16, 32, 256, 320, 1_280, 8_192]
+        );
+        let counts = |count, bytes| {
+            let payloads = Payloads::from(vec![Bytes::from(vec![b'1'; bytes]); count]);
+            Vec::from_iter(payloads.into_runs().map(|run| run.count()))
+        };
+        assert_eq!(counts(72, 254), [32, 32, 8]);
+        assert_eq!(counts(4, 256), [1; 4]);
+        assert_eq!(counts(20, 1_024), [1; 20]);
+        assert_eq!(counts(300, 1), [256, 44]);
+    }
+
     proptest! {
         #[test]
         fn packing_keeps_each_payload(
@@ -132,7 +180,7 @@ mod tests {
             prop_assert_eq!((payloads.len(), payloads.bytes()), (texts.len(), sizes.iter().sum()));
             prop_assert_eq!(payloads.to_singles(), texts);
             for run in payloads.into_runs().filter(|run| run.count() > 1) {
-                prop_assert!((Run::CHUNK_PAYLOADS_MIN..=Run::CHUNK_PAYLOADS_MAX).contains(&run.count()));
+                prop_assert!(run.count() <= Run::CHUNK_PAYLOADS_MAX);
                 prop_assert!(run.into_bytes().len() <= Run::CHUNK_BYTES_MAX);
             }
         }

@@ -17,8 +17,6 @@ impl Run {
     pub(crate) const CHUNK_BYTES_MAX: usize = 8 * 1024;
     /// Bounds the slots that a ring visits to repack a chunk.
     pub(crate) const CHUNK_PAYLOADS_MAX: usize = 256;
-    /// Fewer payloads need less memory in allocations of their own.
-    pub(crate) const CHUNK_PAYLOADS_MIN: usize = 4;
 
     #[inline]
     pub(crate) fn single(payload: Bytes) -> Run {

@@ -115,7 +115,7 @@ impl<'a> PendingPushes<'a> {
             return self.respond(*request_id, Submission::error(err));
         }
         if !self.joined.as_mut().is_some_and(|joined| joined.try_append(&mut next)) {
-            if self.earlier.len() == STAGE_COMMANDS_MAX {
+            if self.earlier.len() + 1 == STAGE_COMMANDS_MAX {
                 self.submit();
             }
             if let Some(previous) = self.joined.replace(next) {

@@ -506,7 +506,7 @@ fn a_long_partition_is_freed_in_slices() {
     for command in [Command::Reset(queue()), Command::Delete(queue())] {
         let (mut driver, payload) = (Driver::new(1, 0), Arc::<[u8]>::from(*b"1"));
         for _ in 0..3_000 {
-            // A larger batch would be copied into a chunk.
+            // A large batch would be copied into a chunk.
             let payloads = Vec::from([(); 3].map(|()| Bytes::from_owner(Arc::clone(&payload))));
             driver.call(Command::Push(Push { payloads: payloads.into(), ..push(0) }));
         }

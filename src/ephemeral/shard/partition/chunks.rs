@@ -13,8 +13,8 @@ use bytes::Bytes;
 use super::garbage::Garbage;
 use crate::types::Run;
 
-/// The table and its first node.
-const TABLE_BYTES: usize = 720;
+/// The first node of a B-tree of chunks.
+const NODE_BYTES: usize = 640;
 
 /// The payload of a slot.
 #[derive(Debug)]
@@ -84,9 +84,56 @@ pub(super) struct Sparse {
     pub(super) sequences: Range<u64>,
 }
 
+/// Chunks by their keys. One is kept outside the B-tree, because most rings have no other.
+#[derive(Debug, Default)]
+struct Table {
+    inline: Option<(u64, Chunk)>,
+    others: BTreeMap<u64, Chunk>,
+}
+
+impl Table {
+    #[inline]
+    fn get(&self, key: u64) -> &Chunk {
+        match &self.inline {
+            Some((own, chunk)) if *own == key => chunk,
+            _ => &self.others[&key],
+        }
+    }
+
+    fn get_mut(&mut self, key: u64) -> &mut Chunk {
+        match &mut self.inline {
+            Some((own, chunk)) if *own == key => chunk,
+            _ => self.others.get_mut(&key).expect("a slot refers to it"),
+        }
+    }
+
+    fn insert(&mut self, key: u64, chunk: Chunk) {
+        match self.inline {
+            None => self.inline = Some((key, chunk)),
+            Some(_) => _ = self.others.insert(key, chunk),
+        }
+    }
+
+    fn remove(&mut self, key: u64) -> Chunk {
+        if let Some((_, chunk)) = self.inline.take_if(|(own, _)| *own == key) {
+            return chunk;
+        }
+        let chunk = self.others.remove(&key).expect("a slot refers to it");
+        if self.others.is_empty() {
+            // An emptied B-tree keeps its node.
+            self.others = BTreeMap::new();
+        }
+        chunk
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (&u64, &Chunk)> {
+        self.inline.iter().map(|(key, chunk)| (key, chunk)).chain(&self.others)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Chunks {
-    table: BTreeMap<u64, Chunk>,
+    table: Table,
     /// The freed payloads that their neighbours keep in memory.
     unused_bytes: usize,
     /// What was last released from one chunk, and has yet to be subtracted. A chunk whose messages
@@ -100,25 +147,25 @@ impl Chunks {
         let bytes = run.into_bytes();
         let used_bytes = (bytes.len() + Run::LENGTH_BYTES) as u32;
         let span = (sequences.end - sequences.start) as u32;
-        let before = self.table.insert(sequences.start, Chunk { bytes, used_bytes, span });
-        assert!(before.is_none(), "two chunks start at {}", sequences.start);
+        self.table.insert(sequences.start, Chunk { bytes, used_bytes, span });
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.table.is_empty()
+        self.table.inline.is_none() && self.table.others.is_empty()
     }
 
     pub(super) fn overhead_bytes(&self) -> usize {
-        TABLE_BYTES + self.unused_bytes
+        size_of::<Chunks>() + self.table.others.len().min(1) * NODE_BYTES + self.unused_bytes
     }
 
     /// Returns the `count` payloads from `first` to `last`. Less than half a chunk is copied, because
-    /// a client that does not read its response would keep the whole chunk, outside any budget.
+    /// a client that does not read its response would keep the whole chunk, outside any budget. So is a
+    /// single payload, which may be stored again.
     #[inline]
     pub(super) fn run(&self, first: Packed, last: Packed, count: usize) -> Run {
-        let chunk = &self.table[&first.chunk].bytes;
+        let chunk = &self.table.get(first.chunk).bytes;
         let range = first.start as usize..last.end as usize;
-        let is_shared = 2 * range.len() >= chunk.len();
+        let is_shared = count > 1 && 2 * range.len() >= chunk.len();
         let bytes =
             if is_shared { chunk.slice(range) } else { Bytes::copy_from_slice(&chunk[range]) };
         Run::from_parts(bytes, first.len(), count)
@@ -148,20 +195,20 @@ impl Chunks {
     #[inline(never)]
     pub(super) fn finish_releases(&mut self) -> Option<Sparse> {
         let (key, bytes) = self.released.take()?;
-        let chunk = self.table.get_mut(&key).expect("a slot referred to it");
+        let chunk = self.table.get_mut(key);
         chunk.used_bytes -= bytes;
         self.unused_bytes += bytes as usize;
         if chunk.used_bytes as usize >= chunk.unused_bytes() {
             return None;
         }
-        let chunk = self.table.remove(&key).expect("found above");
+        let chunk = self.table.remove(key);
         self.unused_bytes -= chunk.unused_bytes();
         let sequences = key..key + u64::from(chunk.span);
         (chunk.used_bytes > 0).then_some(Sparse { bytes: chunk.bytes, sequences })
     }
 
     pub(super) fn discard(self, garbage: &mut Garbage) {
-        garbage.add(self.table.len(), self.table.into_iter());
+        garbage.add(self.table.others.len(), self.table.others.into_iter());
     }
 
     /// Verifies the counters against the places of all stored messages. Used by tests.
@@ -171,8 +218,11 @@ impl Chunks {
             *used_bytes.entry(packed.chunk).or_insert(0) += packed.len() + Run::LENGTH_BYTES;
         }
         let counted = self.table.iter().map(|(&key, chunk)| (key, chunk.used_bytes as usize));
-        assert!(counted.eq(used_bytes) && !self.has_releases());
-        assert!(self.table.values().all(|it| it.used_bytes as usize >= it.unused_bytes()));
-        assert_eq!(self.unused_bytes, self.table.values().map(Chunk::unused_bytes).sum::<usize>());
+        assert!(BTreeMap::from_iter(counted) == used_bytes && !self.has_releases());
+        assert!(self.table.iter().all(|(_, it)| it.used_bytes as usize >= it.unused_bytes()));
+        assert_eq!(
+            self.unused_bytes,
+            self.table.iter().map(|(_, it)| it.unused_bytes()).sum::<usize>()
+        );
     }
 }

@@ -105,7 +105,7 @@ impl Cursor {
         self.leases.get_or_insert_default().insert(sequences, lease);
     }
 
-    /// Returns the messages that share the lease of this one, if they were taken as a run.
+    /// Returns the messages that share one entry with this one, unless its lease is hashed.
     pub(super) fn leased_run(&self, sequence: u64) -> Option<(Range<u64>, Lease)> {
         self.leases.as_ref()?.run_at(sequence)
     }

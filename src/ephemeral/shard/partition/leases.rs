@@ -1,6 +1,6 @@
 //! The leases of one consumer group in one ring (partition), by sequence number and by deadline.
 //!
-//! Messages that were taken as a run share one entry, which an ack in its middle splits.
+//! Messages that were taken as a run share one entry, for as long as they are acked in order.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -16,6 +16,9 @@ const RETAINED_MAX: usize = 16;
 /// Maximum number of leases in the hash table. Further leases are kept in B-trees, which are slower
 /// but never stall the shard to resize.
 const HASHED_MAX: usize = 14_000;
+
+/// Shorter runs do not pay for the nodes of the B-trees.
+const RUN_MESSAGES_MIN: u64 = 8;
 
 /// A delivery that has not been acknowledged yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,20 +62,30 @@ impl Leases {
         (start <= sequence).then_some((start..end, lease))
     }
 
-    pub(super) fn insert(&mut self, mut sequences: Range<u64>, lease: Lease) {
-        let Range { start, end } = sequences;
-        debug_assert!(sequences.all(|it| self.get(it).is_none()), "a message is leased twice");
-        if end - start == 1 && self.hashed.len() < HASHED_MAX {
-            self.expiries.push(Reverse((lease.deadline, start, lease.delivery)));
-            let before = self.hashed.insert(start, lease);
-            assert!(before.is_none(), "{start} was leased twice to one group");
+    pub(super) fn insert(&mut self, sequences: Range<u64>, lease: Lease) {
+        debug_assert!(sequences.clone().all(|it| self.get(it).is_none()), "one is leased twice");
+        if sequences.end - sequences.start < RUN_MESSAGES_MIN {
+            self.insert_singly(sequences, lease);
         } else {
-            self.in_runs += (end - start) as usize;
-            self.insert_run(start..end, lease);
+            self.insert_run(sequences, lease);
+        }
+    }
+
+    /// Adds an entry for each message, or one for all if the hash table has no room.
+    #[inline]
+    fn insert_singly(&mut self, sequences: Range<u64>, lease: Lease) {
+        if self.hashed.len() + (sequences.end - sequences.start) as usize > HASHED_MAX {
+            return self.insert_run(sequences, lease);
+        }
+        for sequence in sequences {
+            self.expiries.push(Reverse((lease.deadline, sequence, lease.delivery)));
+            let before = self.hashed.insert(sequence, lease);
+            assert!(before.is_none(), "{sequence} was leased twice to one group");
         }
     }
 
     fn insert_run(&mut self, Range { start, end }: Range<u64>, lease: Lease) {
+        self.in_runs += (end - start) as usize;
         self.run_expiries.insert((lease.deadline, end));
         let before = self.runs.insert(end, (start, lease));
         assert!(before.is_none(), "{} was leased twice to one group", end - 1);
@@ -83,14 +96,19 @@ impl Leases {
         let (&end, entry) = self.runs.range_mut(sequences.end..).next().expect("they are leased");
         let (start, lease) = *entry;
         assert!(start <= sequences.start, "they belong to several runs");
-        entry.0 = sequences.end;
-        self.in_runs -= (sequences.end - sequences.start) as usize;
-        if sequences.end == end {
-            self.runs.remove(&end);
-            self.run_expiries.remove(&(lease.deadline, end));
+        if start == sequences.start && sequences.end < end {
+            entry.0 = sequences.end;
+            self.in_runs -= (sequences.end - start) as usize;
+            return;
         }
-        if start < sequences.start {
-            self.insert_run(start..sequences.start, lease);
+        self.runs.remove(&end);
+        self.run_expiries.remove(&(lease.deadline, end));
+        self.in_runs -= (end - start) as usize;
+        // The other acks are probably out of order too, and splitting a run for each costs more.
+        for rest in [start..sequences.start, sequences.end..end] {
+            if !rest.is_empty() {
+                self.insert_singly(rest, lease);
+            }
         }
     }
 
@@ -165,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_splits_a_run() {
+    fn run_lasts_while_it_is_removed_in_order() {
         let lease =
             |delivery| Lease { deadline: MonoTime::from_us(delivery), attempts: 1, delivery };
         let mut leases = Leases::default();
@@ -177,7 +195,7 @@ mod tests {
         let leased = Vec::from_iter((0..40).filter(|&sequence| leases.get(sequence).is_some()));
         assert!(leased.iter().copied().eq((10..13).chain(16..19).chain(21..30)));
         assert_eq!(leases.len(), leased.len());
-        assert_eq!(leases.run_at(11), Some((10..13, lease(2))));
+        assert_eq!((leases.run_at(11), leases.run_at(25)), (None, Some((21..30, lease(1)))));
         assert_eq!(leases.next_end(), Some((MonoTime::from_us(1), 21)));
         leases.remove_run(21..30);
         assert_eq!(leases.next_end(), Some((MonoTime::from_us(2), 10)));

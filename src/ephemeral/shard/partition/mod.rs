@@ -30,4 +30,4 @@ pub(crate) use self::operation::{
     Changes, Progress, ResponseSize, RingOptions, TakeLimits, TakeParams,
 };
 pub(crate) use self::ring::{Abandoned, Ring, RingCheckpoint, Settlement};
-pub(crate) use self::slots::{LingerTotal, SlotState};
+pub(crate) use self::slots::LingerTotal;

@@ -104,8 +104,8 @@ impl Linger {
         if fits { None } else { fifo.entries.pop_front() }
     }
 
-    /// Removes the entries of freed messages once they are the majority. `last_lingering` returns
-    /// the newest message of an entry that still lingers.
+    /// Removes the entries of freed messages once there are twice as many entries as lingering
+    /// messages. `last_lingering` returns the newest message of an entry that still lingers.
     #[inline]
     pub(crate) fn compact(
         &mut self,

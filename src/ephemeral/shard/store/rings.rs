@@ -5,7 +5,7 @@
 use super::Store;
 use crate::registry::{DropCause, QueueRegistry, SharedQueue};
 use crate::shard::keys::{QueueId, RingId, RingRef, RingSelector};
-use crate::shard::partition::{Changes, Ring, SlotState};
+use crate::shard::partition::{Changes, Ring};
 use crate::types::{Amount, Delivered, DropCounts, GroupId};
 use queen_types::MonoTime;
 
@@ -99,8 +99,7 @@ impl Store {
         let rings = &self.rings;
         self.linger.compact(queue, |entry| {
             let ring = rings.get(entry.ring.key).filter(|ring| ring.serial == entry.ring.serial)?;
-            let state = |sequence| ring.slots.get(sequence).map(|slot| slot.state);
-            (entry.first..=entry.last).rfind(|&it| state(it) == Some(SlotState::Lingering))
+            ring.slots.last_lingering(entry.first, entry.last)
         });
     }
 

@@ -8,11 +8,9 @@
 //! A *stored* message is either *live* (not yet consumed by every consumer group) or *lingering*
 //! (consumed, but kept for groups that register late). Lingering messages are freed oldest first,
 //! so a late group sees no gaps.
-//!
-//! A *busy* ring keeps no lingering messages. Its history would span less than a second, which is of
-//! little use to a late group, and would push the messages in flight out of the CPU cache.
 
 mod packing;
+mod tempo;
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -20,6 +18,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use self::tempo::{SHORT_HISTORY_MS, Tempo};
 use super::chunks::{Chunks, Payload};
 use super::garbage::Garbage;
 use super::operation::Progress;
@@ -47,10 +46,6 @@ const CAPACITY_MIN: usize = 4;
 
 /// Lingering messages alone grow the array only to this size, which is enough for a late group.
 const LINGER_SLOTS_MAX: usize = 1_024;
-
-/// A ring becomes busy when a full history spans less than this, and stays so while that many messages
-/// arrive in less.
-const BUSY_MS: u64 = 1_000;
 
 const _: () = assert!(LINGER_SLOTS_MAX.is_power_of_two());
 const _: () = assert!(CAPACITY_MIN.is_power_of_two() && CAPACITY_MIN <= LINGER_SLOTS_MAX);
@@ -120,8 +115,7 @@ pub(crate) struct Slots {
     lingering: LingerTotal,
     /// Messages below this must not linger: a newer one was already freed, which would leave a gap.
     linger_floor: u64,
-    /// `NEVER` unless the ring is busy. The first push after this time ends that.
-    busy_until: MonoTime,
+    tempo: Tempo,
     /// Scan hint: the array has no stored message below this.
     stored_from: u64,
     /// Scan hint: the array has no live message below this.
@@ -143,7 +137,7 @@ impl Slots {
             live_bytes: 0,
             lingering: LingerTotal::default(),
             linger_floor: base,
-            busy_until: MonoTime::NEVER,
+            tempo: Tempo::default(),
             stored_from: base,
             live_from: base,
             ttl_index: None,
@@ -221,31 +215,32 @@ impl Slots {
         payloads.into_runs().for_each(|run| self.push_run(run, pushed));
     }
 
-    /// Decides whether the ring is busy as `count` messages arrive. If so, frees twice as many
-    /// lingering ones, so that its history ends soon and no push stalls.
+    /// If the ring is busy, frees two lingering messages for each of the `count` that arrive. Its
+    /// history thus ends soon, and no push stalls.
     #[inline]
     fn limit_history(&mut self, count: usize, now: MonoTime) {
-        if self.busy_until != MonoTime::NEVER {
-            let histories = |messages: u64| messages / LINGER_SLOTS_MAX as u64;
-            if self.busy_until <= now {
-                self.busy_until = MonoTime::NEVER;
-            } else if histories(self.tail() + count as u64) > histories(self.tail()) {
-                self.busy_until = now.after_ms(BUSY_MS);
+        let Slots { array, lingering, tempo, .. } = self;
+        // Live messages may take the other half of the slots.
+        tempo.record(now, count, || {
+            lingering.messages as usize >= LINGER_SLOTS_MAX / 2
+                && array.len() + count > LINGER_SLOTS_MAX
+                && array.get(0).is_some_and(|it| now < it.pushed.time().after_ms(SHORT_HISTORY_MS))
+        });
+        if tempo.is_busy() && lingering.messages > 0 {
+            self.free_lingering_front(2 * count);
+        }
+    }
+
+    /// Frees up to `count` messages, and stops at a live one.
+    #[cold]
+    fn free_lingering_front(&mut self, count: usize) {
+        for _ in 0..count {
+            if self.array.get(0).is_none_or(Slot::live) {
+                break;
             }
+            self.remove_front();
         }
-        if self.lingering.messages == 0 {
-            return;
-        }
-        if self.lingering.messages as usize >= LINGER_SLOTS_MAX / 2
-            && self.array.len() + count > LINGER_SLOTS_MAX
-            && let Some(oldest) = self.array.get(0)
-            && now < oldest.pushed.time().after_ms(BUSY_MS)
-        {
-            self.busy_until = now.after_ms(BUSY_MS);
-        }
-        if self.busy_until != MonoTime::NEVER {
-            self.free_old_lingering(|_| true, &mut (2 * count));
-        }
+        self.trim();
     }
 
     /// Gives a stored message its own TTL.
@@ -403,10 +398,10 @@ impl Slots {
 
     /// Turns live messages into lingering ones if possible, and otherwise frees them. Returns their
     /// payload size, and those that linger.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn retire(&mut self, sequences: Range<u64>, may_linger: bool) -> (u64, Range<u64>) {
         let Range { start, end } = sequences;
-        if self.busy_until != MonoTime::NEVER && self.lingering.messages == 0 {
+        if self.tempo.is_busy() && self.lingering.messages == 0 {
             self.linger_floor = self.linger_floor.max(end);
         }
         // An overflow message is older than all lingering messages, so freeing it leaves no gap.
@@ -466,6 +461,12 @@ impl Slots {
             self.release_lingering(sequence, slot);
             self.trim();
         }
+    }
+
+    /// Returns the newest message from `first` to `last` that lingers.
+    pub(crate) fn last_lingering(&self, first: u64, last: u64) -> Option<u64> {
+        let lingers = |slot: &Slot| slot.state == SlotState::Lingering;
+        (first.max(self.head)..=last).rfind(|&sequence| self.get(sequence).is_some_and(lingers))
     }
 
     /// Frees the lingering messages from `first` to `last`, and the older ones from `linger_floor` on.

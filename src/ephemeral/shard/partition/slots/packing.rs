@@ -8,6 +8,9 @@ use super::{Slot, SlotState, Slots};
 use crate::shard::partition::chunks::{Chunks, Packed, Payload, Sparse};
 use crate::types::{MessageTtl, PushStamp, Run};
 
+/// Fewer payloads are not worth the memory that a chunk needs besides them.
+const REPACKED_PAYLOADS_MIN: usize = 8;
+
 impl Slots {
     /// Appends live messages.
     #[inline]
@@ -56,6 +59,11 @@ impl Slots {
         self.chunks.as_ref().expect("a payload is packed").run(first, last, count)
     }
 
+    /// Returns a payload in an allocation of its own.
+    pub(crate) fn payload(&self, slot: &Slot) -> Bytes {
+        self.run(slot, 0..0, |_| false).into_bytes()
+    }
+
     /// Frees a payload that has left its slot, and returns its size.
     #[inline(always)]
     pub(super) fn release(&mut self, payload: Payload) -> u64 {
@@ -88,7 +96,7 @@ impl Slots {
             };
             Some((sequence, &bytes[start as usize..end as usize]))
         }));
-        if kept.len() < Run::CHUNK_PAYLOADS_MIN {
+        if kept.len() < REPACKED_PAYLOADS_MIN {
             for (sequence, text) in kept {
                 self.replace_payload(sequence, Payload::Alone(Bytes::copy_from_slice(text)));
             }

@@ -140,8 +140,8 @@ fn busy_ring_keeps_no_history_until_it_is_quiet() {
         let times_ms = |seconds: Range<u64>| {
             (2_000 * seconds.start..2_000 * seconds.end).step_by(batch).map(|it| it / 2)
         };
-        assert_eq!(pass_through(&mut slots, batch, times_ms(0..2)), 0);
-        for ms in times_ms(2..6) {
+        assert_eq!(pass_through(&mut slots, batch, times_ms(0..3)), 0);
+        for ms in times_ms(3..6) {
             assert_eq!(pass_through(&mut slots, batch, [ms].into_iter()), 0, "at {ms}");
         }
         assert_eq!(pass_through(&mut slots, 5, [7_100, 7_101].into_iter()), 10);
@@ -160,6 +160,15 @@ fn quiet_ring_and_single_burst_keep_their_history() {
         assert_eq!(pass_through(&mut slots, batch, steady), LINGER_SLOTS_MAX as u64);
         let later = burst.map(|_| 20_000);
         assert_eq!(pass_through(&mut slots, batch, later), LINGER_SLOTS_MAX as u64);
+    }
+}
+
+#[test]
+fn short_burst_keeps_its_newest_messages() {
+    for batches in [&[600, 500][..], &[100; 25], &[512, 10_000]] {
+        let mut slots = filled(0);
+        let kept = batches.iter().map(|&batch| pass_through(&mut slots, batch, 0..1)).last();
+        assert!(kept >= Some(LINGER_SLOTS_MAX as u64), "{batches:?}: {kept:?}");
     }
 }
 

@@ -82,7 +82,7 @@ impl Traffic<'_> {
     }
 
     /// Counts the messages from index `from` on as delivered. The wait of the middle one stands for all.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn count_popped(
         &mut self,
         now: MonoTime,

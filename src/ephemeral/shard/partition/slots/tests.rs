@@ -1,3 +1,5 @@
+//! Tests of the array, of lingering and of chunks.
+
 use proptest::prelude::*;
 
 use super::*;

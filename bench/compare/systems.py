@@ -126,14 +126,6 @@ def install_pgmq():
     install(PGMQ, PGMQ_PY, [sys.executable, "-m", "venv", venv], pip)
 
 
-def check_bufferutil(library):
-    """npm skips an optional package that fails to install, and `ws` then masks slowly in JavaScript."""
-    is_native = "process.exit(+!`${require('bufferutil').mask}`.includes('[native code]'))"
-    is_wanted = "bufferutil" in (library / "package.json").read_text()
-    if is_wanted and run(["node", "--eval", is_native], cwd=library, capture_output=True).returncode:
-        sys.exit(f"bufferutil has no native code; install a C compiler, delete {library}/node_modules and try again")
-
-
 def prepare_clients(checkout, languages, rust_clients, is_tiny):
     """Returns the command of each language's benchmark, with the libraries of `checkout`."""
     directory = checkout / CLIENTS.relative_to(ROOT)
@@ -173,7 +165,6 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
         for package in (library, directory):
             requirements = (package / "package.json").read_text()
             install(package / "node_modules", requirements, npm.split(), cwd=package)
-        check_bufferutil(library)
         commands["JavaScript"] = ["node", directory / "request_reply.js"]
         commands["JavaScript backlog"] = ["node", directory / "backlog.js"]
         commands["JavaScript ephemeral"] = ["node", directory / "ephemeral.js"]

@@ -56,7 +56,7 @@ export class PushOrder {
     this.#connection = connection;
   }
 
-  /** @param {Push} push Is going to be repeated. */
+  /** @param {Push} push Is going to be repeated, or must end on another connection first. */
   block(push) {
     const { orderKey } = push.options;
     const held = this.#queues.get(orderKey) ?? new HeldPushes(() => this.#queues.delete(orderKey));
@@ -85,6 +85,6 @@ export class PushOrder {
   unblock(push) {
     if (!this.#queues.size) return;
     const held = this.#queues.get(push.options.orderKey);
-    if (held?.unblock(push)) push.limit?.enterFirst(held);
+    if (held?.unblock(push)) this.#connection.limit.enterFirst(held);
   }
 }

@@ -203,6 +203,12 @@ export class SessionRequest extends Request {
     this.connection = connection;
   }
 
+  /** Replaces the connection before the first attempt. @param {RequestConnection} connection */
+  useConnection(connection) {
+    if (this.limit === this.connection.limit) this.limit = connection.limit;
+    this.connection = connection;
+  }
+
   send() {
     // The broker may be back, and the delay that earlier attempts have built up could exceed this timeout.
     if (this.connection.lastError && !this.lastError && this.endsAt < Infinity) this.connection.backoff.shorten();
@@ -226,6 +232,7 @@ export class SessionRequest extends Request {
 
   onEnded() {
     this.connection.pushOrder.unblock(this);
+    this.requests.uploads.onEnded(this);
     super.onEnded();
   }
 

@@ -6,6 +6,7 @@ import { HttpRequest, HttpTransport } from "./http.js";
 import { CALL_OPTIONS, checkOptions } from "./options.js";
 import { RequestConnection, SessionRequest } from "./request_session.js";
 import { Deadlines, within } from "./timers.js";
+import { Uploads } from "./uploads.js";
 
 /**
  * @typedef {import("./request.js").Request} Request
@@ -35,6 +36,7 @@ export class Requests {
   constructor(brokers, credentials, report) {
     this.#connection = new RequestConnection(brokers, credentials, this.#all);
     this.#renewalConnection = new RequestConnection(brokers, credentials, this.#all);
+    this.uploads = new Uploads(new RequestConnection(brokers, credentials, this.#all), this.#all);
     this.http = new HttpTransport(brokers, credentials);
     this.report = report;
   }
@@ -78,6 +80,7 @@ export class Requests {
   /** @param {Request} request */
   add(request) {
     if (this.isClosed) throw closedError();
+    if (request instanceof SessionRequest && request.connection === this.#connection) this.uploads.route(request);
     this.#all.add(request);
     if (this.#started.push(request) === 1) queueMicrotask(this.#excuseBlockedTime);
   }
@@ -127,7 +130,7 @@ export class Requests {
   }
 
   disconnect() {
-    return Promise.all([this.#connection.close(), this.#renewalConnection.close()]);
+    return Promise.all([this.#connection.close(), this.#renewalConnection.close(), this.uploads.connection.close()]);
   }
 
   /** @param {Request} request */

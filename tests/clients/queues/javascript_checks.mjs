@@ -186,10 +186,11 @@ const checks = {
     const now = performance.now.bind(performance);
     const clock = mock.method(performance, "now", () => now() + 51_000);
     await small;
-    await client.push("last", 1, LONG);
+    // This follows any repeat of the large push.
+    await client.push("large", 1, LONG);
     clock.mock.restore();
     await client.close({ timeoutMs: 0 });
-    assert.equal(queues.lastIndexOf("large"), 0, "it was resent");
+    assert.equal(queues.filter((queue) => queue === "large").length, 2, "it was resent");
   },
 
   async durablePushesKeepTheirOrderWhenSessionsAreLost() {

@@ -86,6 +86,9 @@ fn remove_stale_socket(path: &Path) -> io::Result<()> {
         let client = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
         match client.connect(&SockAddr::unix(path)?) {
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path),
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(io::Error::other(
+                "it is the socket of another user; remove it if `ss -lxp` shows no listener",
+            )),
             // `WouldBlock` means a listener with a full backlog.
             Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
             _ => Err(ErrorKind::AddrInUse.into()),
@@ -97,7 +100,7 @@ fn remove_stale_socket(path: &Path) -> io::Result<()> {
     }
 }
 
-/// An exclusive lock on the file `SOCKET.lock`, which is removed with the lock. The directory cannot
+/// An exclusive lock on the file `SOCKET.queen-lock`, which is removed with the lock. The directory cannot
 /// serve as the lock, because any user who may read it could then block startup.
 struct StartLock {
     // Declared first, so that it is removed before the lock is released.
@@ -108,7 +111,7 @@ struct StartLock {
 impl StartLock {
     /// Fails with `AddrInUse` if another process has or has just had the lock.
     fn acquire(socket_path: &Path) -> io::Result<StartLock> {
-        let path = socket_path.with_added_extension("lock");
+        let path = socket_path.with_added_extension("queen-lock");
         let mut options = File::options();
         options.read(true).write(true).create(true).mode(0o600).custom_flags(O_NOFOLLOW);
         let file = options.open(&path).map_err(|error| {

@@ -79,6 +79,10 @@ impl Stream {
         SockRef::from(self).peer_addr().ok()?.as_socket()
     }
 
+    pub fn is_unix(&self) -> bool {
+        SockRef::from(self).domain().is_ok_and(|domain| domain == socket2::Domain::UNIX)
+    }
+
     pub fn tls(&self) -> Option<&TlsStream> {
         match &self.socket {
             Socket::Tls(tls) => Some(tls),

@@ -151,10 +151,11 @@ impl<S: HttpService> ConnectionTask<S> {
             let now = runtime::now();
             match self.handle.stream.peer_state() {
                 PeerState::Open => {}
-                PeerState::HalfClosed => {
+                // A Unix socket reports an orderly close in the same way.
+                PeerState::Disconnected if !self.handle.stream.is_unix() => return,
+                PeerState::HalfClosed | PeerState::Disconnected => {
                     deadline.get_or_insert(now.after_ms(HALF_CLOSE_GRACE_MS));
                 }
-                PeerState::Disconnected => return,
             }
             if deadline.is_some_and(|deadline| deadline <= now) {
                 return;

@@ -1,6 +1,7 @@
 //! Requests, sessions and event streams on the socket, and clients that stall or leave.
 
-use std::io::Read;
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use socket2::SockRef;
@@ -112,6 +113,19 @@ fn long_poll_ends_when_its_client_leaves() {
         queue.push(&[json!(1)]);
         assert_eq!(queue.pop_one("").attempts, 1);
     });
+}
+
+#[test]
+fn large_push_is_stored_although_its_client_closes_at_once() {
+    let (socket, broker) = start(BrokerBuilder::any());
+    let queue = broker.queue("unanswered");
+    let body = push_body(&queue, "x".repeat(1 << 20)).to_string();
+    let head = "POST /api/v1/ephemeral/push HTTP/1.1\r\nhost: localhost\r\ncontent-length";
+    let request = format!("{head}: {}\r\n\r\n{body}", body.len());
+    for _ in 0..10 {
+        UnixStream::connect(socket.path()).unwrap().write_all(request.as_bytes()).unwrap();
+        assert_eq!(queue.pop("wait=true&timeout=20000&autoAck=true").len(), 1);
+    }
 }
 
 #[test]

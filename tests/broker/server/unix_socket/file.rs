@@ -135,7 +135,7 @@ fn socket_with_a_full_backlog_is_kept() {
 #[test]
 fn socket_of_a_broker_that_is_about_to_listen_is_kept() {
     let socket = SocketPath::default();
-    let lock = File::create(socket.dir().join("queen.sock.lock")).unwrap();
+    let lock = File::create(socket.dir().join("queen.sock.queen-lock")).unwrap();
     lock.lock().unwrap();
     let _bound = bound_socket(socket.path());
     assert_kept(socket.path(), EXIT_ADDRESS_IN_USE, "in use");
@@ -166,6 +166,7 @@ fn other_files_are_kept() {
     let socket = SocketPath::default();
     let path = |name| socket.dir().join(name);
     fs::write(path("file"), "").unwrap();
+    fs::write(path("file.lock"), "").unwrap();
     fs::create_dir(path("directory")).unwrap();
     drop(UnixListener::bind(path("stale")).unwrap());
     symlink("stale", path("link")).unwrap();
@@ -176,11 +177,11 @@ fn other_files_are_kept() {
     let _datagrams = UnixDatagram::bind(path("datagrams")).unwrap();
     assert_kept(&path("datagrams"), EXIT_CANNOT_LISTEN, "datagrams");
 
-    fs::write(path("a.lock"), "data").unwrap();
-    assert_refused(&path("a"), EXIT_CANNOT_LISTEN, "a.lock belongs to another program");
-    symlink("nothing", path("b.lock")).unwrap();
-    assert_refused(&path("b"), EXIT_CANNOT_LISTEN, "b.lock");
-    assert_eq!(file_count(&socket), 8);
+    fs::write(path("a.queen-lock"), "data").unwrap();
+    assert_refused(&path("a"), EXIT_CANNOT_LISTEN, "a.queen-lock belongs to another program");
+    symlink("nothing", path("b.queen-lock")).unwrap();
+    assert_refused(&path("b"), EXIT_CANNOT_LISTEN, "b.queen-lock");
+    assert_eq!(file_count(&socket), 9);
 }
 
 #[test]

@@ -63,6 +63,7 @@ impl HttpClient {
             // This error quotes the URL, which may contain a password.
             (ureq::Error::BadUri(_), _) => "the URL must begin with http:// or https://".to_owned(),
             (error, Some(proxy)) => format!("{error}, through {proxy}"),
+            (ureq::Error::Io(error), None) => error.to_string(),
             (error, None) => error.to_string(),
         })
     }

@@ -92,7 +92,7 @@ install_python_packages() {
   { [ -x "$venv/bin/pip" ] || python3 -m venv "$venv"; } &&
     "$venv/bin/python" -m pip install --quiet --disable-pip-version-check queen-mq==2.6.0 --editable clients/python \
       gunicorn==27.0.1 uvicorn==0.59.1 pytest==9.2.0 opentelemetry-sdk==1.46.2 \
-      django==5.2.20 fastapi==0.172.0 gevent==26.9.0 pyuwsgi==2.0.31 pydantic==2.14.4 'numpy>=2.2,<3'
+      django==5.2.20 fastapi==0.172.0 gevent==26.9.0 uvloop==0.24.0 pyuwsgi==2.0.31 pydantic==2.14.4 'numpy>=2.2,<3'
 }
 
 install_node_packages() {

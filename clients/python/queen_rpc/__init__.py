@@ -119,7 +119,8 @@ class Client(DurableQueues):
         on_disconnected: Callable[[str], Any] | None = None,
     ):
         if urls is None:
-            urls = os.getenv("QUEEN_URL", "").replace(",", " ").split() or "http://127.0.0.1:6632"
+            listed = map(str.strip, os.getenv("QUEEN_URL", "").split(","))
+            urls = [url for url in listed if url] or "http://127.0.0.1:6632"
             token = token_from_environment() if token is None else token
             tenant = (os.getenv("QUEEN_TENANT") or None) if tenant is None else tenant
         parsed = [parse_url(url) for url in ([urls] if isinstance(urls, str) else urls)]

@@ -42,8 +42,11 @@ impl SocketPath {
     /// Returns the percent-decoded path of a URL, or `None` if its scheme is not `unix`.
     ///
     /// # Errors
-    /// The URL has a host, a relative path, a query, a fragment or a NUL.
+    /// The URL has a host, a relative path, a query, a fragment or a NUL, or is only a path.
     pub fn from_url(url: &str) -> Result<Option<SocketPath>, SocketUrlError> {
+        if url.starts_with('/') {
+            return Err(SocketUrlError);
+        }
         let Some((_, rest)) = url.split_once(':').filter(|it| it.0.eq_ignore_ascii_case("unix"))
         else {
             return Ok(None);
@@ -74,7 +77,9 @@ impl SocketPath {
 
 fn explain(error: io::Error) -> io::Error {
     let cause = match error.kind() {
-        ErrorKind::NotFound => "no such file; check the broker's QUEEN_SOCKET",
+        ErrorKind::NotFound | ErrorKind::NotADirectory => {
+            "no such file; check the broker's QUEEN_SOCKET"
+        }
         ErrorKind::ConnectionRefused => "nobody is listening",
         ErrorKind::PermissionDenied => {
             "permission denied; check the group and mode of the socket and its directories"

@@ -21,9 +21,10 @@ use crate::support::{Broker, BrokerBuilder, SocketPath, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RIGHT_FORM: &str = "such as unix:///run/queen/queen.sock";
-const INVALID_URLS: [&str; 7] = [
+const INVALID_URLS: [&str; 8] = [
     "unix://relative/x",
     "unix:x",
+    "/run/queen/queen.sock",
     "unix:/x",
     "unix://",
     "unix:///x?a=b",

@@ -143,7 +143,6 @@ client.http("GET", "/livez", timeout=60)
 
 @pytest.mark.parametrize("host", HOSTS, ids=["standard", "uvloop", "gevent"])
 def test_program_forks_and_exits_without_warnings(url: str, host: str) -> None:
-    pytest.importorskip(host)
     command = [sys.executable, "-c", HOSTS[host] + PROGRAM]
     ended = subprocess.run(command, env=os.environ | {"QUEEN_URL": url}, capture_output=True, timeout=2 * LONG)
     assert (ended.returncode, ended.stderr.decode()) == (0, "")

@@ -128,7 +128,7 @@ class Connection:
         for call in self.caller.calls:
             fail(call.result, CLOSED)
         for exchange in [*self.requests.exchanges, *self.requests.uploads.exchanges, *self.renewals.exchanges]:
-            exchange.fail(CLOSED)
+            exchange.on_closed(CLOSED)
 
     def stop_consumers(self):
         """Stops the active services and workers or, once none is left, all consumers. Returns their closing tasks.

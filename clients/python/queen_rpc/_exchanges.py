@@ -2,10 +2,11 @@
 
 An exchange waits in `Channel.outbox`, in `PushOrder` or for its backoff, or else it is in `Session.calls`.
 It stays there after a response with messages, until its caller has taken them or has left.
+A push that is cancelled or times out after it was sent leaves an `AbandonedPush` there.
 """
 
 from asyncio import Future
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Hashable
 from itertools import count
 from math import inf
 from time import monotonic
@@ -36,8 +37,11 @@ class Exchange:
 
     id: int
     status: int
+    is_abandoned = False
     # The status and body with which a stopping broker has ended the long poll early.
     empty_response: tuple[int, bytes] | None = None
+    # Set if the end of the client has given back the messages of its response.
+    closed_error: QueenError | None = None
 
     def __init__(self, channel: "RequestChannel", request: Request, timeout: float | None):
         self.channel = channel
@@ -79,7 +83,11 @@ class Exchange:
 
     def on_data(self, kind: int, _id: int, status: int, _name: bytes, body: tuple[int, bytes, bytes]) -> None:
         flags, _, content = body
-        if kind != RESPONSE or self.result.done():
+        if kind != RESPONSE:
+            return
+        if self.result.done():
+            if self.request.order_key is not None:  # An `AbandonedPush` would wait for this response.
+                self.detach()
             return
         if status >= 300:
             return self.on_failure(response_error(status, content))
@@ -91,16 +99,20 @@ class Exchange:
         self.status = status
         self.result.set_result(content)
 
-    def detach(self) -> Session:
+    def release_slot(self) -> Session:
         session, channel = self.session, self.channel
         assert session
         self.session = None
         del session.calls[self.id]
         channel.limited_count -= self.is_limited
+        if channel.outbox:
+            channel.flush_soon()
+        return session
+
+    def detach(self) -> Session:
+        session = self.release_slot()
         if session.is_retired:
             session.close_if_drained()
-        if channel.outbox:
-            channel.flush()
         return session
 
     def send_receipt(self, session: Session, size_bytes: int) -> None:
@@ -110,15 +122,26 @@ class Exchange:
         self.detach()
 
     def send_cancellation(self) -> None:
-        """Returns any messages of the response to their queue, whether or not it has arrived."""
-        if session := self.session:
+        """Returns any messages of the response to their queue, whether or not it has arrived.
+
+        A push is not cancelled, because it would still be stored, and only its response tells when.
+        """
+        if (session := self.session) and self.request.order_key is None:
             session.send_data(CANCEL_REQUEST, self.id, 0, 0, b"", EMPTY_BODY)
             session.flush_soon()
 
     def cancel(self) -> None:
-        if self.session:
+        if session := self.session:
             self.send_cancellation()
-            self.detach()
+            self.channel.keep_place(self, self.release_slot())
+            session.close_if_drained()
+
+    def on_closed(self, error: QueenError) -> None:
+        """Gives back a response that the caller has not taken, because the session may end before the caller runs."""
+        if self.session and self.result.done():
+            self.closed_error = error
+            self.cancel()
+        self.fail(error)
 
     def on_lost(self, error: QueenError) -> None:
         if self.result.done():
@@ -134,10 +157,12 @@ class Exchange:
     def on_deadline(self) -> None:
         if self.result.done():
             return
-        if self.session:
+        if session := self.session:
             self.send_cancellation()
             self.request.on_slow_attempt()
-            self.on_failure(QueenError("outcome_unknown", f"no response from {self.session.host}: timed out"))
+            self.on_failure(QueenError("outcome_unknown", f"no response from {session.host}: timed out"))
+            if not session.is_retired:  # A failover must not wait for the broker that it leaves.
+                self.channel.keep_place(self, session)
         else:
             self.give_up(self.rejection or self.channel.unsent_error())
 
@@ -192,6 +217,31 @@ class Exchange:
             fail(self.result, error)
 
 
+class AbandonedPush(Exchange):
+    """Stands for a push that is still on its way, until its response or the end of its session. It has no body."""
+
+    is_abandoned = True
+
+    def __init__(self, push: Exchange, session: Session):
+        super().__init__(push.channel, Request("POST", "", order_key=push.request.order_key), None)
+        self.id, self.number, self.session = push.id, push.number, session
+        session.calls[self.id] = self
+
+    def on_data(self, kind: int, *_frame: Any) -> None:
+        if kind == RESPONSE:
+            self.end()
+
+    def on_lost(self, _error: QueenError) -> None:
+        self.end()
+
+    def end(self) -> None:
+        if self.channel.abandoned.get(key := self.request.order_key) is self:
+            del self.channel.abandoned[key]
+        self.detach()
+        self.result.set_result(b"")
+        self.channel.push_order.unblock(self)
+
+
 class RequestChannel(Channel):
     """It logs nothing, because each request reports its own error."""
 
@@ -201,6 +251,8 @@ class RequestChannel(Channel):
         self.timer = DeadlineTimer(self.exchanges, Exchange.on_deadline)
         self.push_order = PushOrder(self.submit_first)
         self.limited_count = 0  # The exchanges in sessions that count towards REQUESTS_MAX.
+        self.abandoned: dict[Hashable, AbandonedPush] = {}  # The newest of each queue.
+        self.is_flush_scheduled = False
         self.failover_at = -inf
 
     def send(self, request: Request, timeout: float) -> Coroutine[Any, Any, Any]:
@@ -221,6 +273,8 @@ class RequestChannel(Channel):
                 result = await decode_in_slices(content, self.connection)
             if exchange.session:
                 exchange.send_receipt(exchange.session, len(content))
+            elif exchange.closed_error:
+                raise QueenError(*exchange.closed_error.args)
             return result or result_of(exchange.status, content)
         finally:
             exchange.channel.remove(exchange)
@@ -255,6 +309,27 @@ class RequestChannel(Channel):
             self.outbox.pop(exchange, None)
         if self.push_order.blocked:
             self.push_order.unblock(exchange)
+
+    def keep_place(self, exchange: Exchange, session: Session) -> None:
+        """For an exchange that has left the session without a response. Only a push has a place."""
+        previous = self.abandoned.get(key := exchange.request.order_key)
+        if key is None or (previous and previous.session is session and previous.number > exchange.number):
+            return
+        self.abandoned[key] = push = AbandonedPush(exchange, session)
+        if session.is_retired:
+            self.push_order.block(push)
+        if previous:
+            previous.end()
+
+    def flush_soon(self) -> None:
+        """Fills free slots only after the responses that have arrived together, because one may be a rejection."""
+        if not self.is_flush_scheduled:
+            self.is_flush_scheduled = True
+            self.loop.call_soon(self.run_scheduled_flush)
+
+    def run_scheduled_flush(self) -> None:
+        self.is_flush_scheduled = False
+        self.flush()
 
     def submit_first(self, exchanges: list[Exchange]) -> None:
         for exchange in reversed(exchanges):

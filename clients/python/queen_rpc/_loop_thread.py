@@ -20,6 +20,8 @@ STALLED = "the client's thread did not respond in time; a handler may be blockin
 SIGNAL_CHECK_INTERVAL_S = 0.2
 # The time that the loop has to report a timeout itself, because its error says more.
 REPORT_DELAY_S = 0.1
+# How long the exit of the process waits for a blocked loop to send its cancellations.
+EXIT_TIMEOUT_S = 2
 
 
 class Submission:
@@ -174,6 +176,7 @@ class LoopThread:
         self.lock = threading.RLock()  # A signal handler may use the client.
         self.loop = self.thread = self.error = self.pid = None
         self.submissions = deque()
+        self.has_cancelled = False
         self.wakeup = Wakeup(has_arrived=True)
 
     def current_error(self):
@@ -238,7 +241,12 @@ class LoopThread:
             raise QueenError(stalled_code, STALLED)
         finally:
             if not (submission.is_done() or submission.withdraw()) and self.loop and not self.error:
+                self.has_cancelled = True
                 self.call_soon(submission.cancel)
+
+    def finish_cancellations(self):
+        if self.has_cancelled:
+            self.run_close(let_cancellations_run, EXIT_TIMEOUT_S)
 
     def run_close(self, close, timeout):
         """Runs the async function `close`, which continues after the timeout. Does nothing if the loop has stopped."""
@@ -313,6 +321,12 @@ class LoopThread:
         self.error = FORKED
         if self.loop:
             self.loop.stop()
+
+
+async def let_cancellations_run():
+    """A cancellation takes three iterations of the loop: for its future, its coroutine and the write of its frame."""
+    for _ in range(3):
+        await asyncio.sleep(0)
 
 
 async def cancel_other_tasks():

@@ -38,8 +38,6 @@ PASSTHROUGH = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
 DIGITS_TO_ZERO = bytes.maketrans(b"-123456789", b"0" * 10)
 # An integer of fewer characters fits in 64 bits.
 LONG_INTEGER = b"0" * 20
-# Beyond this, a decoded copy of a value can start full garbage collections.
-COMPARED_BYTES_MAX = 1024 * 1024
 
 log = logging.getLogger("queen_rpc")
 
@@ -166,7 +164,7 @@ def encode(value):
     # orjson writes infinity and NaN as null. The comparison is faster than the standard encoder.
     if text.find(b"null") >= 0:
         try:
-            if len(text) <= COMPARED_BYTES_MAX and orjson.loads(text) == value:
+            if orjson.loads(text) == value:
                 return text
         except (TypeError, ValueError):  # NumPy compares each element.
             pass

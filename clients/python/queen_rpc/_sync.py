@@ -2,6 +2,7 @@
 
 import _thread
 import asyncio
+import atexit
 import os
 import threading
 import time
@@ -46,6 +47,13 @@ inherited_loops = []
 def restart_clients():
     for client in open_clients:
         client._restart()
+
+
+@atexit.register
+def finish_cancellations():
+    """A pop that KeyboardInterrupt has ended must give its messages back. The clients stay usable."""
+    for client in open_clients.copy():
+        client._loop.finish_cancellations()
 
 
 if hasattr(os, "register_at_fork"):

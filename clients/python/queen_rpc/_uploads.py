@@ -22,7 +22,7 @@ class UploadChannel(RequestChannel):
         """A push waits for the earlier ones to its queue among `others`, because two sessions have no order."""
         key = request.order_key
         if key is not None and key not in self.order_keys:
-            for earlier in others.exchanges:
+            for earlier in [*others.exchanges, *others.abandoned.values()]:
                 if earlier.request.order_key == key:
                     self.wait_for(earlier)
         exchange = self.start(request, timeout)
@@ -31,8 +31,14 @@ class UploadChannel(RequestChannel):
         return exchange
 
     def wait_for(self, earlier: Exchange) -> None:
-        self.push_order.block(earlier)
-        earlier.result.add_done_callback(lambda _: self.push_order.unblock(earlier))
+        def on_ended(_result: object) -> None:
+            if abandoned := earlier.channel.abandoned.get(earlier.request.order_key):
+                self.wait_for(abandoned)
+            self.push_order.unblock(earlier)
+
+        if not self.push_order.is_blocking(earlier):
+            self.push_order.block(earlier)
+            earlier.result.add_done_callback(on_ended)
 
     def remove(self, exchange: Exchange) -> None:
         super().remove(exchange)
@@ -50,8 +56,9 @@ class SplitChannel(RequestChannel):
         self.uploads = UploadChannel(connection)
 
     def start(self, request: Request, timeout: float | None) -> Exchange:
-        if len(request.body) > LARGE_BODY_BYTES or request.order_key in self.uploads.order_keys:
-            return self.uploads.start_after(self, request, timeout)
+        key, uploads = request.order_key, self.uploads
+        if len(request.body) > LARGE_BODY_BYTES or key in uploads.order_keys or key in uploads.abandoned:
+            return uploads.start_after(self, request, timeout)
         return RequestChannel.start(self, request, timeout)
 
     def has_writes(self) -> bool:

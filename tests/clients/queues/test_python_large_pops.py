@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import subprocess
+import sys
 from collections.abc import Iterator
 from itertools import count
 from types import SimpleNamespace
@@ -10,7 +12,7 @@ from typing import Any
 import orjson
 import pytest
 from harness import wait_until
-from queen_rpc import Client, SyncClient, _sliced_decoding
+from queen_rpc import Client, QueenError, SyncClient, _sliced_decoding
 from queen_rpc._protocol import decode, encode
 from queen_rpc._sliced_decoding import SLICE_BYTES, decode_in_slices
 from servers import LONG, Broker
@@ -18,6 +20,26 @@ from servers import LONG, Broker
 Patch = pytest.MonkeyPatch
 RECORDS = [{"id": str(number), "name": "é" * 100} for number in range(10)]
 PAYLOADS = [{"number": number, "records": RECORDS} for number in range(500)]
+# Its loop stays in the first slice until the interpreter has begun to exit, and a little longer.
+INTERRUPTED_PROGRAM = """
+import atexit, os, signal, sys, threading, time
+from queen_rpc import SyncClient, _loop_thread, _sliced_decoding
+
+def interrupting(text):
+    os.kill(os.getpid(), signal.SIGINT)
+    exiting.wait()
+    time.sleep(0.5)
+    return slices_of(text)
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+atexit.register((exiting := threading.Event()).set)
+slices_of, _sliced_decoding.slices_of = _sliced_decoding.slices_of, interrupting
+_loop_thread.EXIT_TIMEOUT_S = 60
+try:
+    SyncClient(sys.argv[1]).ephemeral.pop(sys.argv[2], batch=1000, auto_ack=True, timeout=60)
+except KeyboardInterrupt:
+    pass
+"""
 
 
 @pytest.fixture
@@ -79,6 +101,51 @@ def test_pop_that_is_cancelled_between_slices_delivers_nothing(
     assert [(it["payload"], it["attempts"]) for it in asyncio.run(main())] == [(it, 1) for it in PAYLOADS]
 
 
+def fill(broker: Broker, queue: str) -> None:
+    with SyncClient(broker.url) as client:
+        client.ephemeral.push_many(queue, PAYLOADS, timeout=LONG)
+
+
+def assert_given_back(broker: Broker, queue: str) -> None:
+    messages: list[Any] = []
+    with SyncClient(broker.url) as client:
+        while len(messages) < len(PAYLOADS):
+            assert (popped := client.ephemeral.pop(queue, batch=len(PAYLOADS), auto_ack=True, wait=LONG))
+            messages += popped
+    assert [(it["payload"], it["attempts"]) for it in messages] == [(it, 1) for it in PAYLOADS]
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_pop_delivers_nothing_if_its_connection_ends_between_slices(
+    broker: Broker, name: str, monkeypatch: Patch, is_cancelled: bool
+) -> None:
+    """The end of `asyncio.run` cancels the tasks in any order. Here, that of the connection is the first."""
+
+    async def main() -> None:
+        client, slices_of = Client(broker.url), _sliced_decoding.slices_of
+
+        def ending(text: bytes) -> Iterator[None]:
+            client._connection().task.cancel()
+            if is_cancelled:
+                asyncio.get_running_loop().call_soon(pop.cancel)
+            return slices_of(text)
+
+        with monkeypatch.context() as patch, pytest.raises(asyncio.CancelledError if is_cancelled else QueenError):
+            patch.setattr(_sliced_decoding, "slices_of", ending)
+            pop = asyncio.create_task(client.ephemeral.pop(name, batch=len(PAYLOADS), auto_ack=True, timeout=LONG))
+            await pop
+
+    fill(broker, name)
+    asyncio.run(main())
+    assert_given_back(broker, name)
+
+
+def test_interrupted_pop_delivers_nothing_if_the_process_exits_without_close(broker: Broker, name: str) -> None:
+    fill(broker, name)
+    subprocess.run([sys.executable, "-c", INTERRUPTED_PROGRAM, broker.url, name], check=True, timeout=4 * LONG)
+    assert_given_back(broker, name)
+
+
 def test_payload_that_resembles_messages_arrives_intact(broker: Broker, name: str) -> None:
     payloads = [json.loads(response_of(PAYLOADS[:100]))] * 3
     with SyncClient(broker.url) as client:
@@ -113,8 +180,8 @@ def test_busy_loop_does_not_delay_each_slice(monkeypatch: Patch) -> None:
     assert 1 < len(iterations) < 10
 
 
-def test_large_value_is_checked_for_nan_without_a_decoded_copy(parsed_sizes: list[int]) -> None:
-    assert encode([*PAYLOADS, None]).endswith(b"null]")
+def test_large_value_is_checked_for_nan_without_the_slow_encoder(monkeypatch: Patch) -> None:
     with pytest.raises(ValueError, match="Out of range"):
         encode([*PAYLOADS, float("nan")])
-    assert not parsed_sizes
+    monkeypatch.delattr(json, "dumps")
+    assert encode([*PAYLOADS, None]).endswith(b"null]")

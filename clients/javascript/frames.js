@@ -11,14 +11,14 @@ export const [JSON_FLAG, WAIT, BROADCAST, PART, TTL, OPTIONS, NEEDS_RECEIPT] = [
 /** `headers` is JSON or empty, and `payload` is JSON or a `Uint8Array`. */
 export const EMPTY_BODY = { flags: 0, headers: "", payload: "" };
 /** Frames that are ready together share a message of up to this size. */
-const BATCH_BYTES = 64 * 1024;
+export const BATCH_BYTES = 64 * 1024;
 
 const HEADER_BYTES = 24;
 // A frame that needs more gets a buffer of its own.
 const BUFFER_BYTES = 256 * 1024;
 const NAME_BYTES_MAX = 0xffff;
 // A UTF-16 unit takes up to this many bytes in UTF-8.
-const UNIT_BYTES_MAX = 3;
+export const UNIT_BYTES_MAX = 3;
 
 const viewOf = (bytes) => new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
 

@@ -49,7 +49,7 @@ export class RequestLimit {
     while (this.#inProgress < this.max && (this.#urgent.size || this.#waiting.size)) {
       const next = this.#urgent.size ? this.#takeUrgent() : this.#takeOldest();
       // One without enough time is left to its timeout.
-      if (next && next.index >= 0 && !next.holdBack() && next.hasTimeAfter(0)) this.#start(next);
+      if (next && next.index >= 0 && next.hasTimeAfter(0) && !next.holdBack()) this.#start(next);
     }
   }
 

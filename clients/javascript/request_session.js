@@ -186,6 +186,8 @@ export class SessionRequest extends Request {
   id = 0;
   /** @type {SlicedDecoding | null} Set once a large response has arrived. It can still be given back. */
   decoding = null;
+  /** Whether this is a push that must share a message with the others of its round. */
+  isInRound = false;
   #hasReplacedToken = false;
   #sentAt = 0;
   /** Whether this is a pop that has left a session, and waits for the next. */
@@ -221,7 +223,7 @@ export class SessionRequest extends Request {
 
   /** @param {number} delayMs */
   repeatAfter(delayMs) {
-    if (this.options.orderKey !== undefined) this.connection.pushOrder.block(this);
+    if (this.options.orderKey !== undefined) this.connection.pushOrder.blockForRepeat(this);
     super.repeatAfter(delayMs);
   }
 
@@ -280,8 +282,7 @@ export class SessionRequest extends Request {
   }
 
   cancel() {
-    this.#sendCancel();
-    this.#detach();
+    this.#abandon();
     this.connection.onAnswered(this);
   }
 
@@ -289,9 +290,8 @@ export class SessionRequest extends Request {
     const { session, connection } = this;
     if (this.#isMoving) return this.complete({ messages: [] });
     if (!session) return this.onFailure(this.limitError() || this.#unsentError());
-    this.#sendCancel();
     connection.onOutage(session);
-    this.#detach();
+    this.#abandon();
     this.onFailure(this.attemptTimedOut(session.host));
     connection.onAnswered(this);
   }
@@ -383,6 +383,15 @@ export class SessionRequest extends Request {
     const { credentials, lastError } = this.connection;
     const reason = lastError?.message ?? "timed out";
     return credentials.pendingTokenError() || this.lastError || new QueenError("unavailable", `not sent: ${reason}`);
+  }
+
+  /** A push would run even if it were cancelled, and only its response tells when it has. */
+  #abandon() {
+    const { session } = this;
+    const isOnItsWay = session && this.options.orderKey !== undefined && !this.decoding && !this.requests.isClosed;
+    if (!isOnItsWay) this.#sendCancel();
+    this.#detach();
+    if (isOnItsWay) this.requests.uploads.onAbandoned(this, session);
   }
 
   #sendCancel() {

@@ -36,7 +36,7 @@ export class Requests {
   constructor(brokers, credentials, report) {
     this.#connection = new RequestConnection(brokers, credentials, this.#all);
     this.#renewalConnection = new RequestConnection(brokers, credentials, this.#all);
-    this.uploads = new Uploads(new RequestConnection(brokers, credentials, this.#all), this.#all);
+    this.uploads = new Uploads(new RequestConnection(brokers, credentials, this.#all), this.#connection, this.#all);
     this.http = new HttpTransport(brokers, credentials);
     this.report = report;
   }

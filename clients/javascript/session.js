@@ -55,6 +55,8 @@ export class Session {
   /** Calls that have not been written. */
   #outbox = [];
   #dataFrames = new FrameWriter(() => this.#sendData());
+  /** Whether the call that is being written must share a message with the next. */
+  #isInRound = false;
   #lastId = 0;
   #owner;
   #proxy;
@@ -152,7 +154,7 @@ export class Session {
   /** Writes `call` with the next batch, unless it has ended by then. */
   submit(call) {
     this.#idleTicks = 0;
-    if (this.#outbox.push(call) === BATCH_FRAMES) this.#flush();
+    if (this.#outbox.push(call) === BATCH_FRAMES && !call.isInRound) this.#flush();
     else this.#scheduleFlush();
   }
 
@@ -178,6 +180,11 @@ export class Session {
     if (this.#isRetired) this.#scheduleFlush();
   }
 
+  /** Passes the further frames for `id`, or the end of the session, to `operation`. */
+  expect(id, operation) {
+    this.#pending.set(id, operation);
+  }
+
   /** Ignores any further frames for a call or other operation. */
   forget(id) {
     this.#pending.delete(id);
@@ -196,7 +203,8 @@ export class Session {
   writeData(type, id, member, value, name, body, options) {
     this.#dataFrames.write(type, id, member, value, name, body, options);
     // Cancels stay together, or calls that wait on the broker would take the slots of the first.
-    if (this.#dataFrames.count >= BATCH_FRAMES && type !== CANCEL && type !== CANCEL_REQUEST) this.#sendData();
+    const staysOpen = this.#isInRound || type === CANCEL || type === CANCEL_REQUEST;
+    if (this.#dataFrames.count >= BATCH_FRAMES && !staysOpen) this.#sendData();
     else this.#scheduleFlush();
   }
 
@@ -251,6 +259,7 @@ export class Session {
     for (; count < this.#outbox.length && this.#socket.bufferedAmount <= BUFFERED_BYTES_MAX; count++) {
       if (this.#outbox[count].isWanted(now)) this.#writeCall(this.#outbox[count], now, rejected);
     }
+    this.#isInRound = false;
     this.#outbox.splice(0, count);
     // A failure can submit other calls, so it must not happen in that loop.
     for (const { call, error } of rejected) call.fail(error);
@@ -263,6 +272,7 @@ export class Session {
 
   #writeCall(call, now, rejected) {
     call.id = this.#nextId();
+    this.#isInRound = call.isInRound === true;
     try {
       call.write(this, now);
     } catch (error) {

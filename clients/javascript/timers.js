@@ -2,7 +2,7 @@
 
 const DURATION_MAX_MS = 86_400_000;
 const BACKOFF_MIN_MS = 20;
-const BACKOFF_MAX_MS = 1000;
+export const BACKOFF_MAX_MS = 1000;
 const BACKOFF_RESET_MS = 3000;
 // Limits how often all deadlines are scanned while many of them pass.
 const EXPIRY_INTERVAL_MS = 10;

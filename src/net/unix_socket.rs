@@ -1,8 +1,8 @@
 //! Creates and removes the file of the listening Unix socket.
 //!
 //! A socket file outlives a killed process, and a refused connection is the only sign of that. A
-//! socket that is bound but not yet listening refuses too, so starting brokers take a [`StartLock`].
-//! A stopping broker needs no lock: it removes the file while it still listens, when no other broker
+//! socket that is bound but not yet listening refuses too, so starting brokers take a lock.
+//! A stopping broker needs none: it removes the file while it still listens, when no other broker
 //! would replace it.
 
 use std::fs::{self, File, Permissions, TryLockError};

@@ -55,7 +55,8 @@ def transfers_table(rows: list[Row]) -> str:
         library, load = names(p99)
         latencies = [quantity(p99, p99["queen"]), quantity(p99, p99["other"]), marked_ratio(p99)]
         rates = [f"{number(calls['queen'])} / {number(calls['other'])}", number(transferred["queen"])]
-        longest = [quantity(row, row["by_run"][p99["run"]]["queen"]) for row in select(own, metric=LONGEST)]
+        measured = [row for row in select(own, metric=LONGEST) if p99["run"] in row["by_run"]]
+        longest = [quantity(row, row["by_run"][p99["run"]]["queen"]) for row in measured]
         lines.append([library, load.removeprefix("calls beside "), *latencies, *(longest or ["–"]), *rates])
     header = ["Library", "Beside", "p99", "p99 alone", "Ratio", "Longest call", "Calls/s, beside / alone", TRANSFERRED]
     return markdown(header, lines, 2)

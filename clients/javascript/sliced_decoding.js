@@ -5,8 +5,8 @@ import { NEEDS_RECEIPT } from "./frames.js";
 import { parseJson } from "./payloads.js";
 import { platform } from "./platform.js";
 
-// A smaller response takes less than about 2 ms.
-const RESPONSE_BYTES_MIN = 256 * 1024;
+// A smaller response takes a few milliseconds, and slices would slow down workers with large batches.
+const RESPONSE_BYTES_MIN = 1024 * 1024;
 const SLICE_BYTES = 8 * 1024;
 // In each turn, slices get this share of the time that other work took. A busy loop could otherwise outlast a lease.
 const TIME_SHARE = 0.5;

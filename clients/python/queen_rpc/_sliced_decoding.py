@@ -10,8 +10,8 @@ import orjson
 
 from ._protocol import LONG_INTEGER, decode, may_have_long_integer, resolve
 
-# A smaller response takes a few milliseconds at most.
-SLICED_BYTES_MIN = 256 * 1024
+# A smaller response takes a few milliseconds, and slices would slow down workers with large batches.
+SLICED_BYTES_MIN = 1024 * 1024
 SLICE_BYTES = 8 * 1024
 # Slices get this share of the time that other work has just taken. A busy loop could otherwise outlast a lease.
 TIME_SHARE = 0.25

@@ -92,8 +92,8 @@ async function pauseAfterFirstSlice(pop) {
 }
 
 const range = (length) => Array.from({ length }, (_, number) => number);
-/** About 500 KB together, which the library decodes in slices. */
-const LARGE_BATCH = range(500).map((number) => ({ number, text: "\u20ac".repeat(300) }));
+/** About 1.2 MB together, which the library decodes in slices. */
+const LARGE_BATCH = range(500).map((number) => ({ number, text: "\u20ac".repeat(800) }));
 const payloadsAndAttempts = (messages) => messages.map(({ payload, attempts }) => [payload, attempts]);
 
 const checks = {
@@ -322,7 +322,7 @@ const checks = {
 
   async largeBatchArrivesIntactWhateverItsPayloadsResemble(client, queue) {
     const lookalike = { messages: range(2000).map((number) => ({ id: `e:${number}` })), text: '},{"id":"e:' };
-    const large = "x".repeat(300_000);
+    const large = "x".repeat(1_100_000);
     for (const payloads of [LARGE_BATCH, [...LARGE_BATCH, lookalike, 1], [lookalike, large], [large], [large, 1]]) {
       await client.ephemeral.pushMany(queue, payloads, LONG);
       const messages = await client.ephemeral.pop(queue, { ...LONG, batch: 1000, autoAck: true });
